@@ -4,7 +4,7 @@ use std::io::{Read, Seek, Write};
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use catena_table::internal::{Compression, Cursor, HashedKey, Part, Table, Value, Writer};
+use catena_table::{Compression, Cursor, HashedKey, Part, Table, Value, Writer};
 
 const ID: u64 = 7;
 

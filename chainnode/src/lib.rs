@@ -33,16 +33,10 @@ pub mod runtime;
 pub mod sim;
 mod space;
 
-/// Items for tests and the harness, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::control::readiness::{
-        ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness,
-    };
-    pub use crate::runtime::admin::metrics_page::MetricsPage;
-    pub use crate::runtime::base::memory::scale_to_memory;
-    pub use crate::runtime::control::leader_quotas::QuotaChanger;
-    pub use crate::runtime::control::leader_relay::{Relay, RelayError};
-    pub use crate::runtime::node::redis_shards::RedisShards;
-    pub use crate::runtime::state::lifecycle::EtcdHandle;
-}
+pub use self::control::readiness::{ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness};
+pub use self::runtime::admin::metrics_page::MetricsPage;
+pub use self::runtime::base::memory::scale_to_memory;
+pub use self::runtime::control::leader_quotas::QuotaChanger;
+pub use self::runtime::control::leader_relay::{Relay, RelayError};
+pub use self::runtime::node::redis_shards::RedisShards;
+pub use self::runtime::state::lifecycle::EtcdHandle;

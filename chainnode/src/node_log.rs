@@ -11,10 +11,9 @@ use std::ops::RangeInclusive;
 use catena_proto::ids::{LogGeneration, Origin, Seq, ShardId};
 use catena_proto::message::{OriginSpan, SessionState};
 use catena_proto::record::Group;
-use catena_wal::internal::Runs;
 use catena_wal::{
     Disk, Entry, Log, LogError, LogOptions, ReadError, Recovered as RecoveredLog, RecoveredShard,
-    SpaceLimit, StoredGroup, Tail, Usage,
+    Runs, SpaceLimit, StoredGroup, Tail, Usage,
 };
 
 use crate::history::{Run, RunRead};

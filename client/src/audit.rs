@@ -11,8 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::internal::audit::SOURCE_BYTES_MAX;
-use catena_proto::wire::{self, OperationKind, audit_client::AuditClient};
+use catena_proto::audit::SOURCE_BYTES_MAX;
+use catena_proto::wire::audit_client::AuditClient;
+use catena_proto::wire::{
+    OperationKind, {self},
+};
 use tokio::time::Instant;
 
 use crate::call::unary::{timed, unary_call};

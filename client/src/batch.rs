@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::batch::{self, Change, ChangeOp, Condition};
+use catena_proto::batch::{
+    Change, ChangeOp, Condition, {self},
+};
 use catena_proto::call::WriteResponse;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::markers;
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{Queueing, Reserve};
+use catena_proto::markers;
 use catena_proto::op::{Command, Expect, Outcome, Row};
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::{Queueing, Reserve};
 
 use crate::call::response::{Previous, Swap, Value, Written};
 use crate::client::{unexpected, written};

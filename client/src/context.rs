@@ -11,7 +11,7 @@ use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::errors::Reason;
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::refusal_marks::is_over_rate;
+use catena_proto::refusal_marks::is_over_rate;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;

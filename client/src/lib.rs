@@ -105,7 +105,9 @@ pub use catena_proto::op::Expect;
 pub use catena_proto::watch::KeyChange;
 pub use client::Client;
 #[doc(hidden)]
-pub use connector::{ByteStream, Transport};
+pub use connector::ByteStream;
+#[doc(hidden)]
+pub use connector::Transport;
 pub use connector::{Channel, Connector, ConnectorBuilder};
 pub use error::{Cause, Error, SecurityFailure};
 pub use lock::{Election, Holder, Leadership, Lock, LockLoss, LockRequest, Observer};
@@ -114,21 +116,30 @@ pub use scan::{ConsistentScan, Scan};
 pub use transaction::Transaction;
 pub use watch::{Watch, WatchEvent, WatchRange};
 
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
+// The listeners and the command line need these. They may change in any release.
 #[doc(hidden)]
-pub mod internal {
-    pub use catena_proto::internal::turn::Reserve;
-
-    pub use crate::admin::access::change_account;
-    pub use crate::batch::{declare_markers, retry_for, settle_for, use_reserve};
-    pub use crate::call::get_each::{KeyRead, get_at_once, get_each};
-    pub use crate::call::stamp::stamp;
-    pub use crate::connector::{LocalPipe, quiet_channel};
-    pub use crate::error::detail::CauseDetail;
-    pub use crate::lock::follower::Follower;
-    pub use crate::lock::{is_lock_row, is_waiter_key};
-    pub use crate::routing::merge_timeout::MergeTimeout;
-    pub use crate::routing::range_changes;
-    pub use crate::turn::{Claim, Contender, Turn, no_wait};
-    pub use crate::walk::{Walk, WalkPage};
-}
+pub use admin::access::change_account;
+#[doc(hidden)]
+pub use batch::{declare_markers, retry_for, settle_for, use_reserve};
+#[doc(hidden)]
+pub use call::get_each::{KeyRead, get_at_once, get_each};
+#[doc(hidden)]
+pub use call::stamp::stamp;
+#[doc(hidden)]
+pub use catena_proto::turn::Reserve;
+#[doc(hidden)]
+pub use connector::{LocalPipe, quiet_channel};
+#[doc(hidden)]
+pub use error::detail::CauseDetail;
+#[doc(hidden)]
+pub use lock::follower::Follower;
+#[doc(hidden)]
+pub use lock::{is_lock_row, is_waiter_key};
+#[doc(hidden)]
+pub use routing::merge_timeout::MergeTimeout;
+#[doc(hidden)]
+pub use routing::range_changes;
+#[doc(hidden)]
+pub use turn::{Claim, Contender, Turn, no_wait};
+#[doc(hidden)]
+pub use walk::{Walk, WalkPage};

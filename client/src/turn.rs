@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::backoff::Backoff;
 use catena_proto::call::CallResponse;
 use catena_proto::conversion::frames::CallBodyRef;
 use catena_proto::errors::Reason;
-use catena_proto::internal::backoff::Backoff;
-use catena_proto::internal::turn::{
-    self, GrantRequest, Granted, HOLD_MAX, HOLD_MIN, RENEWED_HOLD_MAX, TurnRequest,
-};
 use catena_proto::op::{Command, Expect, Row};
+use catena_proto::turn::{
+    GrantRequest, Granted, HOLD_MAX, HOLD_MIN, RENEWED_HOLD_MAX, TurnRequest, {self},
+};
 use catena_proto::wire;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};

@@ -1,8 +1,8 @@
 //! Scans of keys, which seek past the other rows of Redis collections.
 
 use bytes::Bytes;
-use catena_composite::internal::Seal;
-use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
+use catena_composite::Seal;
+use catena_proto::limits::SHORT_SCAN_ROWS_MAX;
 use catena_proto::range::{KeyRange, key_after};
 
 use crate::{Client, Error, Scan, ScanRange, ScanRow};

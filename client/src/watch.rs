@@ -18,8 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::seams::Seams;
 use catena_proto::op::Row;
+use catena_proto::seams::Seams;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchFrom, WatchPosition};
 use futures::Stream;
 use parking_lot::Mutex;
@@ -32,7 +32,9 @@ use crate::limits::REFRESH_INTERVAL;
 use crate::node::Task;
 use crate::plan::retry::Kind;
 use crate::plan::routes::RouteTable;
-use crate::plan::split::{self, Unassigned, WatchPart};
+use crate::plan::split::{
+    Unassigned, WatchPart, {self},
+};
 use crate::plan::watch::{ClusterTag, parse_token, token};
 use crate::{Cause, Client, Error, Previous, ScanRange, Value};
 

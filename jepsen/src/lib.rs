@@ -2,8 +2,6 @@
 //! and history checkers. No server code may depend on it.
 
 pub mod check;
-#[doc(hidden)]
-pub mod internal;
 pub mod live;
 pub mod model;
 pub mod scale;

@@ -19,9 +19,9 @@
 
 pub mod backup;
 pub mod control;
-#[doc(hidden)]
-pub mod internal;
 pub mod leader;
+// Not behind `testing`: the default build has the harness, and must have no failpoints.
+pub mod node_model;
 pub mod raft;
 pub mod rollout;
 pub mod runtime;

@@ -4,14 +4,14 @@
 //! between the two.
 
 pub mod access;
+pub mod backoff;
 mod cluster;
 pub mod codec;
 pub mod conversion;
 pub mod errors;
 pub mod ids;
-#[doc(hidden)]
-pub mod internal;
 pub mod limits;
+pub mod listener_rows;
 pub mod named;
 mod replication;
 mod request;
@@ -20,13 +20,15 @@ pub mod shared_map;
 pub mod time;
 
 pub use crate::cluster::{
-    candidate, config, level, load, masters, redirect, report, settings, snapshot, split_policy,
-    stats,
+    alarm_subject, audit, candidate, config, floor, keep_together, level, load, masters, merge,
+    node_quotas, quota, reachability, redirect, replica_data, report, settings, snapshot,
+    split_policy, stats, stop,
 };
-pub use crate::replication::{message, record, repair, restore};
-#[doc(hidden)]
-pub use crate::request::batch;
-pub use crate::request::{call, op, range, watch};
+pub use crate::replication::{message, packed_rows, record, repair, restore, salvage, transaction};
+pub use crate::request::{
+    batch, call, counter, lock_rows, markers, op, range, refusal_marks, seams, turn, watch,
+    withdrawal,
+};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]

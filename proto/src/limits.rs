@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::internal::transaction::{DEPENDENCY_BYTES_MAX, OPEN_BYTES_MAX, OPEN_RECORDS_MAX};
+use crate::transaction::{DEPENDENCY_BYTES_MAX, OPEN_BYTES_MAX, OPEN_RECORDS_MAX};
 
 /// Maximum key size in bytes. Overlays and indexes hold keys in memory, and typical etcd and TiKV
 /// keys are far smaller.
@@ -307,6 +307,24 @@ const _: () = assert!(
         < LINK_FRAME_BYTES_MAX,
     "the first chunk of a state transfer fits in one link frame"
 );
+
+/// A distance between positions that a shard covers only by a raise of its versions. It exceeds any
+/// number of writes that were acknowledged and then lost.
+pub const VERSION_MARGIN: u64 = 1_000_000_000_000;
+
+/// Maximum limit of a scan on a pipe, in rows. More small rows would not fit into its response, and
+/// make up for the cost of a stream.
+pub const SHORT_SCAN_ROWS_MAX: u64 = 1000;
+
+/// Maximum shards whose first keys one request for routes may ask for.
+pub const SHARD_STARTS_MAX: usize = 64;
+
+/// Returns the bytes that this many operations count toward the size limit of a batch, beside their
+/// keys and values.
+#[must_use]
+pub const fn batch_overhead_bytes(ops: usize) -> usize {
+    ops.saturating_sub(BATCH_OPS_MAX) * LARGE_BATCH_OP_BYTES
+}
 
 #[cfg(test)]
 mod tests {

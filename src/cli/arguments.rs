@@ -7,7 +7,7 @@ use bytes::Bytes;
 use catena_client::{Consistency, Seq};
 pub(crate) use catena_input::address::parse as address;
 pub(crate) use catena_input::quantity::duration;
-use catena_resp::internal::database_prefix;
+use catena_resp::database_prefix;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 
 /// A key's time to live; `None` means that it never expires.

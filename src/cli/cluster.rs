@@ -3,8 +3,8 @@
 use catena_client::admin::{ClusterMonitor, ClusterView};
 use catena_client::{Cause, Error, Masters};
 use catena_proto::conversion::ParseError;
-use catena_proto::internal::quota::{QuotaUse, Quotas};
 use catena_proto::level::Level;
+use catena_proto::quota::{QuotaUse, Quotas};
 
 use crate::cli::Global;
 use crate::cli::exit::Failure;

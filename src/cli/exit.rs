@@ -5,8 +5,7 @@
 
 use std::process::ExitCode;
 
-use catena_client::SecurityFailure;
-use catena_client::internal::CauseDetail;
+use catena_client::{CauseDetail, SecurityFailure};
 
 /// Exit status of every command except the daemons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

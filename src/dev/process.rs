@@ -12,7 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
 use std::time::Duration;
 
-use catena_proto::internal::backoff::Backoff;
+use catena_proto::backoff::Backoff;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;

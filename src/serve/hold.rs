@@ -6,10 +6,9 @@
 
 use std::time::Duration;
 
-use catena_client::internal::Follower;
-use catena_client::{Error, Options};
+use catena_client::{Error, Follower, Options};
 use catena_proto::access::Identity;
-use catena_proto::internal::RESTORE_KEY;
+use catena_proto::listener_rows::RESTORE_KEY;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_chainnode::runtime::LocalPipes;
-use catena_client::internal::LocalPipe;
-use catena_client::{ByteStream, Client, Connector, Options, Transport};
+use catena_client::{ByteStream, Client, Connector, LocalPipe, Options, Transport};
 use catena_proto::access::Identity;
 use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;

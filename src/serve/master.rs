@@ -2,7 +2,6 @@
 
 use std::io;
 
-use catena_master::internal::{is_removal_confirmed, membership_confirmed};
 use catena_master::raft::Fatal;
 use catena_master::runtime::{
     Master, MasterConfig, MasterOptions, RunningMaster, StartError, StartMode,
@@ -76,7 +75,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
         biased;
         task = catena_daemon::essential::panicked() => return Err(panicked(&what, task)),
         why = until_failure(&master, pod.clone()) => {
-            if let Some(pod) = pod.filter(|_| is_removal_confirmed(&master)) {
+            if let Some(pod) = pod.filter(|_| master.is_removal_confirmed()) {
                 tokio::select! {
                     biased;
                     () = stop.next() => return Ok(()),
@@ -100,7 +99,7 @@ async fn until_failure(master: &RunningMaster, pod: Option<Pod>) -> Fatal {
     if let Some(pod) = pod {
         tokio::select! {
             biased;
-            () = membership_confirmed(master) => {}
+            () = master.membership_confirmed() => {}
             why = master.failed() => return why,
         }
         if let Err(why) = on_disk(move || pod.record()).await {

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_chainnode::internal::RedisShards;
+use catena_chainnode::RedisShards;
 use catena_chainnode::runtime::RunningNode;
 use catena_client::KeyRange;
-use catena_composite::internal::Generation;
+use catena_composite::Generation;
 use catena_daemon::essential;
 use catena_proto::access::Identity;
-use catena_resp::Store;
-use catena_resp::internal::{HeadedShards, sweep};
+use catena_resp::{HeadedShards, Store, sweep};
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 

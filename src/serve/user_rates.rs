@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use catena_proto::access::Identity;
-use catena_proto::internal::node_quotas::NodeQuotas;
+use catena_proto::node_quotas::NodeQuotas;
 use catena_security::Caller;
 
 /// The limits. Clones share them.

@@ -84,12 +84,12 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "a master's refusals are gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
     Exemption {
-        prefix: "proto/src/internal/audit",
+        prefix: "proto/src/cluster/audit",
         may_use: &["crate::wire"],
         reason: "a recorded operation is only passed on and shown, and no rule depends on it",
     },
     Exemption {
-        prefix: "proto/src/internal/reachability",
+        prefix: "proto/src/cluster/reachability",
         may_use: &["tonic::metadata"],
         reason: "a node asks for a relay in the metadata of its call",
     },

@@ -9,12 +9,11 @@ use catena_master::state::rollout::{RolloutStep, WaveSize};
 use catena_master::state::{
     ChainStep, Change, Controller, DesiredNodeState, Evidence, MasterState, ScalingStep,
 };
-use catena_proto::access::AccessChange;
+use catena_proto::access::{AccessChange, AccountChange, EtcdChange};
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
-use catena_proto::internal::accounts::{AccountChange, EtcdChange};
-use catena_proto::internal::quota::QuotaChange;
 use catena_proto::level::ProtocolRange;
+use catena_proto::quota::QuotaChange;
 use catena_snapshots::SnapshotStore;
 use catena_testkit::WAIT_TIMEOUT;
 use catena_wal::{Log, LogOptions, RealDisk};

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use catena_chainnode::engine::{EngineKind, EngineOptions, open};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::transaction::TransactionRecord;
+use catena_proto::transaction::TransactionRecord;
 use catena_testkit::{http, poll_until, wait_until};
 use serde_json::{Value, json};
 

@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use catena_client::internal::{Reserve, use_reserve};
-use catena_client::{Batch, ScanRange};
+use catena_client::{Batch, Reserve, ScanRange, use_reserve};
 use catena_jepsen::live::disks::{SmallDisk, corruption};
 use catena_testkit::wait_until;
 use serde_json::Value;

@@ -7,9 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::Duration;
 
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::watch_request::RequestUnion;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::watch_request::RequestUnion;
+use catena_etcd::wire::{
     AlarmRequest, AuthenticateRequest, Compare, DefragmentRequest, DeleteRangeRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest,
     StatusRequest, TxnRequest,

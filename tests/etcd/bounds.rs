@@ -3,11 +3,11 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::compare::{CompareResult, CompareTarget, TargetUnion};
-use catena_etcd::internal::wire::range_request::{SortOrder, SortTarget};
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::watch_request::RequestUnion;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::compare::{CompareResult, CompareTarget, TargetUnion};
+use catena_etcd::wire::range_request::{SortOrder, SortTarget};
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::watch_request::RequestUnion;
+use catena_etcd::wire::{
     Compare, DeleteRangeRequest, RangeRequest, TxnRequest, WatchCreateRequest,
 };
 use catena_testkit::{eventually, http, soon};

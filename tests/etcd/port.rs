@@ -4,17 +4,19 @@ use std::any::type_name;
 use std::fmt::Debug;
 use std::net::SocketAddr;
 
-use catena_etcd::internal::wire::auth_client::AuthClient;
-use catena_etcd::internal::wire::cluster_client::ClusterClient;
-use catena_etcd::internal::wire::election_client::ElectionClient;
-use catena_etcd::internal::wire::kv_client::KvClient;
-use catena_etcd::internal::wire::lease_client::LeaseClient;
-use catena_etcd::internal::wire::lock_client::LockClient;
-use catena_etcd::internal::wire::maintenance_client::MaintenanceClient;
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::watch_client::WatchClient;
-use catena_etcd::internal::wire::watch_request::RequestUnion;
-use catena_etcd::internal::wire::{self, Event, WatchCreateRequest, WatchRequest, WatchResponse};
+use catena_etcd::wire::auth_client::AuthClient;
+use catena_etcd::wire::cluster_client::ClusterClient;
+use catena_etcd::wire::election_client::ElectionClient;
+use catena_etcd::wire::kv_client::KvClient;
+use catena_etcd::wire::lease_client::LeaseClient;
+use catena_etcd::wire::lock_client::LockClient;
+use catena_etcd::wire::maintenance_client::MaintenanceClient;
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::watch_client::WatchClient;
+use catena_etcd::wire::watch_request::RequestUnion;
+use catena_etcd::wire::{
+    Event, WatchCreateRequest, WatchRequest, WatchResponse, {self},
+};
 use catena_testkit::{eventually, eventually_some, soon};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::future::BoxFuture;

@@ -1,8 +1,8 @@
 //! Short forms of etcd's requests.
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
     RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };

@@ -1,7 +1,7 @@
 //! A listener's reports about itself and the other members.
 
-use catena_etcd::internal::wire::alarm_request::AlarmAction;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::alarm_request::AlarmAction;
+use catena_etcd::wire::{
     AlarmRequest, AuthEnableRequest, AuthStatusRequest, HashKvRequest, HashRequest,
     MemberListRequest, StatusRequest,
 };

@@ -1,6 +1,6 @@
 //! etcd's calls for users and roles, and passwords (K24).
 
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
     AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
     AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use catena_client::{Batch, Client, Expect, ScanRange, ScanRow};
-use catena_composite::internal::REGISTRY_PREFIX;
-use catena_resp::internal::seal_of;
+use catena_composite::REGISTRY_PREFIX;
+use catena_resp::seal_of;
 use catena_testkit::wait_until;
 use futures::TryStreamExt;
 use tokio::runtime::Runtime;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Batch, BatchOutcome, Expect, ScanRange};
-use catena_composite::internal::{Extent, Generation, REGISTRY_PREFIX, Seal};
+use catena_composite::{Extent, Generation, REGISTRY_PREFIX, Seal};
 use catena_proto::wire::DeleteRangeRequest;
-use catena_resp::internal::{Build, Importer, Part, PartKind, seal_of};
+use catena_resp::{Build, Importer, Part, PartKind, seal_of};
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 

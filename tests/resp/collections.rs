@@ -1,6 +1,6 @@
 //! Collections under concurrent listeners, splits, TTLs and quotas.
 
-use catena_composite::internal::REGISTRY_PREFIX;
+use catena_composite::REGISTRY_PREFIX;
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 

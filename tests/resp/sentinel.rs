@@ -5,7 +5,7 @@ use std::io::Write;
 use std::thread::sleep;
 use std::time::Duration;
 
-use catena_proto::internal::RESTORE_KEY;
+use catena_proto::listener_rows::RESTORE_KEY;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 

@@ -8,11 +8,9 @@ use catena_proto::codec::Frame;
 use catena_proto::conversion::frames::Route;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, Epoch, ShardId};
-use catena_security::internal::present_own_certificate;
-use catena_security::{AuthMode, Presented, Security, TlsMode};
+use catena_security::{AuthMode, Presented, Security, TlsMode, present_own_certificate};
 use catena_testkit::Certificates;
-use catena_transport::internal::open_local_pipe;
-use catena_transport::{Delegate, PipeHandler, PipeRequests};
+use catena_transport::{Delegate, PipeHandler, PipeRequests, open_local_pipe};
 use tonic::codegen::http::HeaderMap;
 
 struct Idle;

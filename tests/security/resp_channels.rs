@@ -1,7 +1,7 @@
 //! Redis clients: the grants of subscribers, tracking clients and blocked clients.
 
 use bytes::Bytes;
-use catena_composite::internal::{Generation, Seal};
+use catena_composite::{Generation, Seal};
 use catena_proto::wire;
 use catena_testkit::wait_until;
 

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use catena_client::internal::{Claim, Contender};
-use catena_client::{Batch, BatchOutcome, Client, Expect, KeyRange, SecurityFailure};
+use catena_client::{
+    Batch, BatchOutcome, Claim, Client, Contender, Expect, KeyRange, SecurityFailure,
+};
 use catena_proto::errors::Reason;
 use catena_proto::wire;
 use catena_proto::wire::turns_client::TurnsClient;

@@ -2,9 +2,9 @@
 
 use std::sync::mpsc;
 
-use catena_composite::internal::{Generation, MESSAGE_PREFIX};
-use catena_proto::internal::RESTORE_KEY;
-use catena_resp::internal::seal_of;
+use catena_composite::{Generation, MESSAGE_PREFIX};
+use catena_proto::listener_rows::RESTORE_KEY;
+use catena_resp::seal_of;
 use catena_testkit::require::skips_long_check;
 use serde_json::Value as Json;
 

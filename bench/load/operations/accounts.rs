@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use catena_client::{Batch, ScanRange};
-use catena_etcd::internal::wire::response_op::Response;
-use catena_etcd::internal::wire::{ResponseOp, TxnRequest};
+use catena_etcd::wire::response_op::Response;
+use catena_etcd::wire::{ResponseOp, TxnRequest};
 use catena_proto::rng::Rng;
 use futures::future::try_join;
 use serde_json::{Value, json};

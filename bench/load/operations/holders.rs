@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catena_client::Client;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
 };
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::{RangeRequest, TxnRequest};
+use catena_etcd::wire::{RangeRequest, TxnRequest};
 use catena_proto::rng::Rng;
 use serde_json::Value;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::watch_request::RequestUnion;
-use catena_etcd::internal::wire::{Event, WatchCreateRequest, WatchRequest, WatchResponse};
+use catena_etcd::wire::watch_request::RequestUnion;
+use catena_etcd::wire::{Event, WatchCreateRequest, WatchRequest, WatchResponse};
 use catena_proto::rng::Rng;
 use hdrhistogram::Histogram;
 use serde_json::Value;

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use catena_bench::Connection;
-use catena_etcd::internal::wire::compare::{CompareTarget, TargetUnion};
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::compare::{CompareTarget, TargetUnion};
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{
     Compare, KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     TxnResponse,
 };

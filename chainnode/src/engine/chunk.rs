@@ -4,9 +4,9 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_proto::internal::salvage::Salvage;
 use catena_proto::message::StateRow;
+use catena_proto::packed_rows::PackedRows;
+use catena_proto::salvage::Salvage;
 
 use super::mutant::Mutant;
 use super::range_set::rest_after;

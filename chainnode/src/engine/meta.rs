@@ -12,9 +12,9 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{
     Epoch, Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo,
 };
-use catena_proto::internal::transaction::LogPosition;
 use catena_proto::op::Outcome;
 use catena_proto::record::{decode_outcome, encode_outcome};
+use catena_proto::transaction::LogPosition;
 
 use super::rows::checksum;
 use super::{EngineError, Progress, SlotRow, TransferProgress};

@@ -42,12 +42,12 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId, ShardId};
-use catena_proto::internal::merge::MergeRecord;
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_proto::internal::salvage::Salvage;
-use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
+use catena_proto::merge::MergeRecord;
+use catena_proto::packed_rows::PackedRows;
+use catena_proto::salvage::Salvage;
+use catena_proto::transaction::{LogPosition, OpenRecord};
 
 #[cfg(feature = "testing")]
 pub use self::blocking::hold::hold_reads;

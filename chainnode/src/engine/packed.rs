@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::limits;
-use catena_table::internal::{Compression, Packed, Packer, Value};
+use catena_proto::packed_rows::PackedRows;
+use catena_table::{Compression, Packed, Packer, Value};
 
 use super::mutant::Mutant;
 use super::{Batch, EngineError, Progress, RowChange, lsm, rows};

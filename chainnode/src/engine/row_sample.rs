@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use catena_proto::internal::quota::QUOTA_BYTES_MIN;
+use catena_proto::quota::QUOTA_BYTES_MIN;
 use catena_proto::range::KeyRange;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;

@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::repair::RowDigest;
-use catena_table::internal::Value;
+use catena_table::Value;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{EngineError, StoredRow};

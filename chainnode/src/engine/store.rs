@@ -10,9 +10,9 @@ use std::path::Path;
 use bytes::{Bytes, BytesMut};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::level::Level;
-use catena_table::internal::Value;
+use catena_proto::packed_rows::PackedRows;
+use catena_table::Value;
 
 use super::row_sample::RowSample;
 use super::{CompactionProgress, DiskUsage, EngineError, EngineStats, StoredRow, meta, rows};

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
-use catena_proto::internal::salvage::Salvage;
-use catena_proto::internal::transaction::LogPosition;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
 use catena_proto::repair::RowDigest;
+use catena_proto::salvage::Salvage;
+use catena_proto::transaction::LogPosition;
 
 /// A key's committed state.
 #[derive(Clone, Debug, PartialEq, Eq)]

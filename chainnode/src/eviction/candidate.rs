@@ -4,12 +4,13 @@ use bytes::Bytes;
 use catena_proto::access::RESP_INTERNAL_PREFIX;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::Seq;
-use catena_proto::internal::quota::{Policy, PrefixQuota};
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::Queueing;
-use catena_proto::internal::{ETCD_PREFIX, lock_rows};
+use catena_proto::listener_rows::ETCD_PREFIX;
+use catena_proto::lock_rows;
 use catena_proto::op::{Command, Expect, Row};
+use catena_proto::quota::{Policy, PrefixQuota};
 use catena_proto::time::Mono;
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::Queueing;
 
 use crate::replica::Replica;
 

@@ -1,7 +1,7 @@
 //! Eviction of Redis collections. Only a header is a candidate, and it stands for all its rows.
 
 use bytes::Bytes;
-use catena_composite::internal::{ELEMENT_OVERHEAD_BYTES, Seal};
+use catena_composite::{ELEMENT_OVERHEAD_BYTES, Seal};
 use catena_proto::batch::{Batch, Change, ChangeOp};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::op::{Command, Row};
@@ -58,9 +58,9 @@ pub(crate) fn element_deletion(rows: &[Bytes]) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::{Extent, Generation};
+    use catena_composite::{Extent, Generation};
     use catena_proto::ids::Seq;
-    use catena_proto::internal::quota::Policy;
+    use catena_proto::quota::Policy;
     use catena_proto::time::Mono;
 
     use super::*;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::quota::{Policy, PrefixQuota};
 use catena_proto::op::{Outcome, Row};
+use catena_proto::quota::{Policy, PrefixQuota};
 use catena_proto::rng::{Rng, mix};
 use catena_proto::time::Mono;
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use catena_proto::internal::quota::Policy;
+use catena_proto::quota::Policy;
 use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use catena_proto::ids::Seq;
-use catena_proto::internal::turn::Reserve;
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, NewValue};
+use catena_proto::turn::Reserve;
 
 use super::large_writes::LargeWrites;
 use super::messages::{Grant, Part};

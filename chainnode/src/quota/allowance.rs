@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
-use catena_proto::internal::quota::Policy;
+use catena_proto::quota::Policy;
 use catena_proto::range::KeyRange;
 use catena_proto::record::Effect;
 

@@ -27,7 +27,7 @@ mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::internal::quota::{Policy, PrefixQuota, Quotas};
+use catena_proto::quota::{Policy, PrefixQuota, Quotas};
 
 pub(crate) use self::account::{Growth, Restriction};
 pub(crate) use self::allowance::{Allowances, Excess, QuotaInput};

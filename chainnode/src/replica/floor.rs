@@ -7,8 +7,8 @@
 //! *disclosed* position until the chain has enough members in sync. See `docs/internals/floor.md`.
 
 use catena_proto::config::{ChainConfig, Role};
+use catena_proto::floor::Floor;
 use catena_proto::ids::Seq;
-use catena_proto::internal::floor::Floor;
 use catena_proto::record::Group;
 
 use super::log::meta_writes::MetaWrites;

@@ -8,19 +8,19 @@
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::floor::Floor;
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
-use catena_proto::internal::floor::Floor;
-use catena_proto::internal::merge::MergeRecord;
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
 use catena_proto::limits;
+use catena_proto::merge::MergeRecord;
 use catena_proto::message::{Message, OriginSpan, SessionState, StatePage, StateRow};
 use catena_proto::op::{Command, Found, Outcome, RequestId};
+use catena_proto::packed_rows::PackedRows;
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{LogPosition, OpenRecord};
 
 use super::event::Event;
 use super::expiry::{ExpiryRequest, ExpiryResponse};

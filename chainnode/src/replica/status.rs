@@ -2,7 +2,7 @@
 
 use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{Epoch, NodeId, Seq};
-use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 

@@ -17,7 +17,7 @@ use catena_proto::record::Group;
 use catena_proto::report::{BACKUP_GAP, BACKUP_STALE};
 use catena_proto::wire::RecordedOperation;
 use catena_security::Security;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use futures::future::BoxFuture;
 
 use crate::engine::{EngineError, PageLimit};

@@ -8,9 +8,9 @@ use catena_chainnode::engine::{
 };
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, LogTime, Seq, SessionId};
-use catena_proto::internal::merge::{MergeRecord, SealPosition};
-use catena_proto::internal::transaction::LogPosition;
+use catena_proto::merge::{MergeRecord, SealPosition};
 use catena_proto::record::ORIGIN_NONE;
+use catena_proto::transaction::LogPosition;
 
 use crate::engine_conformance::crash::copy_of;
 use crate::engine_conformance::expiry_index::put_expiring;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use catena_chainnode::engine::{Batch, Engine, EngineKind, SessionRowChange};
 use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
-use catena_proto::internal::transaction::{
+use catena_proto::transaction::{
     AttemptId, Branch, Decision, LogPosition, OpenRecord, TransactionRecord,
 };
 

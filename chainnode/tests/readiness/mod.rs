@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_chainnode::internal::StartPhase::{Empty, Restarted, Settled};
-use catena_chainnode::internal::{ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness};
+use catena_chainnode::StartPhase::{Empty, Restarted, Settled};
+use catena_chainnode::{ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness};
 use catena_proto::config::{
     ChainConfig, ChainPhase, ClusterConfig, KeyRange, Learner, Member, NodeInfo,
 };

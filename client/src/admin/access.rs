@@ -7,9 +7,8 @@
 
 use std::time::Duration;
 
-use catena_proto::access::{AccessChange, AccessTable, AccessVersion, Token};
+use catena_proto::access::{AccessChange, AccessTable, AccessVersion, AccountChange, Token};
 use catena_proto::ids::NodeId;
-use catena_proto::internal::accounts::AccountChange;
 use catena_proto::limits::CONFIG_BYTES_MAX;
 use catena_proto::wire;
 use catena_proto::wire::access_client::AccessClient;

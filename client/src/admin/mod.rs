@@ -34,9 +34,9 @@ mod status;
 mod stops;
 mod wait;
 
+use catena_proto::alarm_subject::AlarmSubject;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::MasterId;
-use catena_proto::internal::alarm_subject::AlarmSubject;
 use catena_proto::limits::CONFIG_BYTES_MAX;
 use catena_proto::wire;
 use catena_proto::wire::admin_client::AdminClient;

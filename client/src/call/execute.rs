@@ -14,8 +14,8 @@ use catena_proto::call::{CallResponse, WriteResponse};
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::{Command, Outcome, WriteOp};
+use catena_proto::transaction::batch_of;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_proto::errors::Reason;
-use catena_proto::internal::turn::GrantRequest;
+use catena_proto::turn::GrantRequest;
 
 use crate::call::validate::check_key;
 use crate::plan::retry::{AttemptError, Kind};

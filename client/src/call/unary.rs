@@ -13,9 +13,9 @@ use catena_proto::call::{
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{SessionId, ShardId};
-use catena_proto::internal::transaction::TransactionCall;
-use catena_proto::internal::turn::NO_WAIT_METADATA;
 use catena_proto::op::{Command, Outcome, RequestId};
+use catena_proto::transaction::TransactionCall;
+use catena_proto::turn::NO_WAIT_METADATA;
 use catena_proto::wire;
 use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use catena_proto::batch::{Batch, BatchError};
 use catena_proto::config::KeyRange;
-use catena_proto::internal::transaction::{RANGES_MAX, Transaction};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::transaction::{RANGES_MAX, Transaction};
 
 use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
 use crate::{Cause, Error};

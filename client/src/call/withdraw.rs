@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::call::WriteResponse;
 use catena_proto::conversion::frames::CallBodyRef;
-use catena_proto::internal::withdrawal::{is_withdrawn, withdrawal};
 use catena_proto::op::{Command, RequestId};
+use catena_proto::withdrawal::{is_withdrawn, withdrawal};
 
 use super::execute::written;
 use crate::Error;

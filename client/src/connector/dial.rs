@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use catena_input::internal::lookup::resolve;
+use catena_input::lookup::resolve;
 use catena_proto::codec::ALPN_PIPE;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -25,7 +25,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::{Service, StdError};
-use tonic::transport::{self, Endpoint, Uri};
+use tonic::transport::{
+    Endpoint, Uri, {self},
+};
 
 use super::{ByteStream, Channel, Connector, LocalPipe, Secure, tls, without_scheme};
 use crate::limits::{

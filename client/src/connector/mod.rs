@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::access::AUTHORIZATION_HEADER;
-use catena_proto::internal::CLIENT_HEADER;
+use catena_proto::call::CLIENT_HEADER;
 use rustls::pki_types::ServerName;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 

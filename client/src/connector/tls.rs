@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::Resumption;
-use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::pem::{
+    PemObject, {self},
+};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use tokio::sync::OnceCell;
@@ -111,8 +113,7 @@ fn client_config(
     let mut config = match identity {
         [cert, key] => {
             let (chain, given) = (certificates(cert)?, private_key(key)?);
-            let completed =
-                catena_input::internal::java_key::with_public_key(given.secret_der(), &chain[0]);
+            let completed = catena_input::java_key::with_public_key(given.secret_der(), &chain[0]);
             let is_completed = completed.is_some();
             let secret = completed.map_or(given, |der| PrivateKeyDer::Sec1(der.into()));
             let built = builder.with_client_auth_cert(chain, secret);

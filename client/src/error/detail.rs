@@ -3,7 +3,7 @@
 //! [`Cause`] cannot gain variants or fields, so its text carries them. Only this module reads it.
 
 use bytes::Bytes;
-use catena_proto::internal::refusal_marks;
+use catena_proto::refusal_marks;
 
 use super::security::starts_with;
 use super::{Cause, Error};

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::is_at_or_after;
 use catena_proto::limits::{NODES_MAX, SHARDS_MAX};
+use catena_proto::range::is_at_or_after;
 
 /// A chain's configuration and its index in the table.
 #[derive(Clone, Debug)]

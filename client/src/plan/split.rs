@@ -10,7 +10,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::refusal_marks;
+use catena_proto::refusal_marks;
 use catena_proto::watch::{WatchFrom, WatchPosition};
 
 use super::retry::AttemptError;

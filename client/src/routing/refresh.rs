@@ -17,7 +17,7 @@ use bytes::Bytes;
 use catena_proto::call::{Header, RoutesCall, RoutesPage};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::SHARD_STARTS_MAX;
+use catena_proto::limits::SHARD_STARTS_MAX;
 use catena_proto::wire;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

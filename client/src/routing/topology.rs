@@ -12,15 +12,13 @@ use bytes::Bytes;
 use catena_proto::call::StaleBound;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
-use catena_proto::internal::SHARD_STARTS_MAX;
-use catena_proto::limits::SHARDS_MAX;
+use catena_proto::limits::{SHARD_STARTS_MAX, SHARDS_MAX};
 use catena_proto::wire;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::limits::UNARY_PER_CHAIN_MAX;
-use crate::limits::{AVOID_DURATION, BACKLOG_STEP, MEMBER_FRAME_REQUESTS};
+use crate::limits::{AVOID_DURATION, BACKLOG_STEP, MEMBER_FRAME_REQUESTS, UNARY_PER_CHAIN_MAX};
 use crate::node::{Environment, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};

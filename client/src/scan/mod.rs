@@ -9,11 +9,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_proto::call::{ScanCall, ScanPage};
+use catena_proto::call::{POSITIONS_METADATA, ScanCall, ScanPage};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::POSITIONS_METADATA;
 use catena_proto::wire;
 use futures::Stream;
 use tokio::time::Instant;

@@ -10,8 +10,7 @@ use bytes::Bytes;
 use catena_proto::call::{CallResponse, ScanCall, ScanPage};
 use catena_proto::conversion::frames::CallBodyRef;
 use catena_proto::errors::Reason;
-use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
-use catena_proto::limits::KEY_BYTES_MAX;
+use catena_proto::limits::{KEY_BYTES_MAX, SHORT_SCAN_ROWS_MAX};
 use tokio::time::Instant;
 
 use super::invalid_page;

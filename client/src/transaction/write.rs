@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::ChangeOp;
-use catena_proto::internal::counter;
+use catena_proto::counter;
 
 use crate::{Cause, Error, Seq, ShardId, Value};
 

@@ -9,8 +9,8 @@ use catena_proto::call::Header;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::seams::{Joined, Seams, Stream};
 use catena_proto::limits::{WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
+use catena_proto::seams::{Joined, Seams, Stream};
 use catena_proto::watch::{WatchBatch, WatchCall, WatchPosition};
 use catena_proto::wire;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -25,7 +25,9 @@ use crate::context::{ClientContext, Operation, Target};
 use crate::error::detail::NO_ROUTE;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::plan::routes::RouteTable;
-use crate::plan::split::{self, WatchPart};
+use crate::plan::split::{
+    WatchPart, {self},
+};
 use crate::plan::watch::Cursor;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::{Cause, Client, Error};

@@ -3,10 +3,9 @@
 use std::iter::repeat_n;
 use std::time::Duration;
 
-use catena_client::Options;
-use catena_client::internal::MergeTimeout;
+use catena_client::{MergeTimeout, Options};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::refusal_marks::mark_merging;
+use catena_proto::refusal_marks::mark_merging;
 use catena_testkit::eventually;
 
 use crate::fake::{Cluster, Fault};

@@ -5,10 +5,9 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use catena_client::internal::{Claim, Contender};
 use catena_client::{
-    Batch, BatchOutcome, Cause, Client, Consistency, Error, Expect, KeyRange, Options, Seq,
-    WatchRange,
+    Batch, BatchOutcome, Cause, Claim, Client, Consistency, Contender, Error, Expect, KeyRange,
+    Options, Seq, WatchRange,
 };
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::Epoch;
@@ -213,7 +212,7 @@ async fn only_the_current_head_can_deny_that_it_has_stamps() {
             .node(1)
             .script
             .push_back(Fault::Refuse(refusal));
-        let stamp = catena_client::internal::stamp(&client, &"k".into()).await;
+        let stamp = catena_client::stamp(&client, &"k".into()).await;
         stamp.expect("a response")
     };
     cluster.world().holds = Some(Vec::new());

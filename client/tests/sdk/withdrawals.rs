@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use catena_client::internal::{retry_for, settle_for};
-use catena_client::{Batch, Cause, Error};
+use catena_client::{Batch, Cause, Error, retry_for, settle_for};
 use catena_proto::errors::{Reason, Refusal};
 
 use crate::fake::{Cluster, Fault};

@@ -10,8 +10,6 @@
 //! lock. `docs/internals/backup.md` describes the format.
 
 mod catalog;
-#[doc(hidden)]
-pub mod internal;
 mod lineage;
 mod metadata;
 mod names;
@@ -21,5 +19,5 @@ pub mod ship;
 mod store;
 mod timeline;
 
-pub use self::metadata::Metadata;
+pub use self::metadata::{Metadata, is_forgotten};
 pub use self::store::{BackupError, BackupStore};

@@ -11,14 +11,10 @@
 mod ranges;
 mod seal;
 
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::ranges::{
-        DATABASE_ROWS, MESSAGE_PREFIX, OWNER_BYTES_MAX, REGISTRY_PREFIX, divided_key, rows_of,
-    };
-    pub use crate::seal::{
-        ELEMENT_OVERHEAD_BYTES, ElementRow, Extent, Generation, HEADER_OVERHEAD_BYTES, Header,
-        Seal, may_be_header,
-    };
-}
+pub use self::ranges::{
+    DATABASE_ROWS, MESSAGE_PREFIX, OWNER_BYTES_MAX, REGISTRY_PREFIX, divided_key, rows_of,
+};
+pub use self::seal::{
+    ELEMENT_OVERHEAD_BYTES, ElementRow, Extent, Generation, HEADER_OVERHEAD_BYTES, Header, Seal,
+    may_be_header,
+};

@@ -30,9 +30,5 @@ mod ordered_start;
 pub mod private_dir;
 pub mod stderr;
 
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::atomic_file::temporary::write_temporary;
-    pub use crate::may_stop::routes as may_stop_routes;
-}
+pub use self::atomic_file::temporary::write_temporary;
+pub use self::may_stop::routes as may_stop_routes;

@@ -11,9 +11,9 @@
 )]
 
 pub mod address;
-#[doc(hidden)]
-pub mod internal;
+pub mod java_key;
 pub mod limits;
+pub mod lookup;
 pub mod path;
 pub mod pem;
 pub mod quantity;

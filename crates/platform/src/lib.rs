@@ -17,14 +17,13 @@
 )]
 
 pub mod clock;
-mod cpu_quota;
+pub mod cpu_quota;
 pub mod family;
 pub mod file;
-#[doc(hidden)]
-pub mod internal;
 pub mod machine;
 pub mod process;
 pub mod service;
+pub mod thread;
 
 /// Returns the value of the line `name: value` in a kernel file.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {

@@ -161,7 +161,7 @@ fn certified_key(
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, SecurityError> {
     let (chain, key) = (pem.cert.certificates()?, pem.key.private_key()?);
-    let completed = catena_input::internal::java_key::with_public_key(key.secret_der(), &chain[0]);
+    let completed = catena_input::java_key::with_public_key(key.secret_der(), &chain[0]);
     let is_completed = completed.is_some();
     let foreign = || {
         pem.key.error(format!(

@@ -30,7 +30,7 @@ mod signature;
 mod trust;
 mod verifier;
 
-pub use self::caller::{Caller, Permissions};
+pub use self::caller::{Caller, Permissions, check_writes_within, client_number};
 pub use self::certificate::{CertificateInfo, read_certificates};
 pub use self::config::{
     AuthMode, EXPIRY_WARNING_DEFAULT, KeyPairFiles, SecurityConfig, SecurityError, TlsFiles,
@@ -38,15 +38,7 @@ pub use self::config::{
 };
 pub use self::keyring::{ALPN_GRPC, ALPN_LINK, Port};
 pub use self::metrics::Metrics;
-pub use self::process::{Alarm, PeerWatch, Security};
+pub use self::password::{PASSWORD_BYTES_MAX, exchange_password, hash_password};
+pub use self::process::{Alarm, PeerWatch, Security, present_own_certificate};
 pub use self::service::AuthService;
 pub use self::trust::{Holder, Peer, Presented};
-
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::caller::check_writes_within;
-    pub use crate::caller::client_number;
-    pub use crate::password::{PASSWORD_BYTES_MAX, exchange_password, hash_password};
-    pub use crate::process::present_own_certificate;
-}

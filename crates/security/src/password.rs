@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::{Algorithm, Argon2, Params, Version};
-use catena_proto::access::{Digest, Name, Token};
+use catena_proto::access::{Digest, Name, Password, Token};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::accounts::Password;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use catena_proto::access::{AccessTable, Digest, Identity, Name, Rights};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::listener_rights;
+use catena_proto::listener_rows::listener_rights;
 
 use crate::Holder;
 use crate::deny::DenyList;

@@ -16,14 +16,10 @@ mod recent;
 mod throttle;
 mod traffic;
 
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::budget::{Crowded, FairBudget, Share};
-    pub use crate::ledger::Ledger;
-    pub use crate::party::{Party, Source};
-    pub use crate::queue::FairQueue;
-    pub use crate::recent::{Demand, LightClient, REQUEST_COST};
-    pub use crate::throttle::{Slot, Throttle};
-    pub use crate::traffic::Traffic;
-}
+pub use self::budget::{Crowded, FairBudget, Share};
+pub use self::ledger::Ledger;
+pub use self::party::{Party, Source};
+pub use self::queue::FairQueue;
+pub use self::recent::{Demand, LightClient, REQUEST_COST};
+pub use self::throttle::{Slot, Throttle};
+pub use self::traffic::Traffic;

@@ -42,12 +42,9 @@ mod reader;
 mod tests;
 mod writer;
 
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::compression::{Compression, Value};
-    pub use crate::cursor::Cursor;
-    pub use crate::filter::HashedKey;
-    pub use crate::packed::{Packed, Packer};
-    pub use crate::reader::{Lookup, Part, ResidentFilter, Table};
-    pub use crate::writer::Writer;
-}
+pub use self::compression::{Compression, Value};
+pub use self::cursor::Cursor;
+pub use self::filter::HashedKey;
+pub use self::packed::{Packed, Packer};
+pub use self::reader::{Lookup, Part, ResidentFilter, Table};
+pub use self::writer::Writer;

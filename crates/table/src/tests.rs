@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Write};
+use std::io::{
+    ErrorKind, Write, {self},
+};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
@@ -12,7 +14,7 @@ use proptest::prelude::*;
 
 use crate::block::{CHECKSUM_BYTES, Extent, Footer, checksum};
 use crate::index::Index;
-use crate::internal::*;
+use crate::*;
 
 const ID: u64 = 0x1234_5678_9abc_def0;
 

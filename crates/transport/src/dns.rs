@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use catena_input::internal::lookup::resolve;
+use catena_input::lookup::resolve;
 use futures::future::{BoxFuture, select_ok};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;

@@ -24,29 +24,21 @@ mod keepalive;
 mod server;
 mod stream;
 
-pub use self::accept::connection::Connection;
+pub use self::accept::connection::{Connection, connection_number};
 pub use self::accept::handshake::LINK_FIRST_BYTE;
 pub use self::accept::listener::{Listener, bind};
 pub use self::accept::pool::{Pool, open_files_max};
 pub use self::delegate::Delegate;
 pub use self::dial::{connect, connect_failure, connect_link, lazy_channel, root_cause};
-pub use self::dns::connect_tcp;
+pub use self::dns::{connect_tcp, connect_within};
 pub use self::keepalive::{Keepalive, endpoint};
-pub use self::server::admission::{Admission, Callers, Guarded};
+pub use self::server::admission::{Admission, Callers, Guarded, admission_with_bytes_max};
+pub use self::server::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
 pub use self::server::grpc::{call_timeout, serve};
 pub use self::server::http::serve_http;
 pub use self::server::http2::Http2Settings;
+pub use self::server::local_pipe::open_local_pipe;
 pub use self::server::pipe::{PIPE_CLOSE_TIMEOUT, PipeHandler, PipeRequests, serve_pipe};
 pub use self::server::resp::{Login, RespConnection, RespLimits, RespService, serve_resp};
 pub use self::server::routes::Routes;
 pub use self::stream::Stream;
-
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::accept::connection::connection_number;
-    pub use crate::dns::connect_within;
-    pub use crate::server::admission::admission_with_bytes_max;
-    pub use crate::server::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
-    pub use crate::server::local_pipe::open_local_pipe;
-}

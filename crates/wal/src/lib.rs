@@ -69,10 +69,5 @@ pub use self::entry::{ENTRY_BYTES_MAX, Entry, StoredGroup};
 pub use self::error::{LogError, ReadError};
 pub use self::log::{Log, LogOptions, SEGMENT_BYTES_MIN, SpaceLimit, Usage};
 pub use self::recover::{Recovered, RecoveredShard, Tail};
+pub use self::runs::Runs;
 pub use self::spare::make_spare;
-
-/// Items for other crates of the workspace, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::runs::Runs;
-}

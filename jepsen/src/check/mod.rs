@@ -46,6 +46,7 @@ pub use self::linearizability::model;
 use self::linearizability::model::{KeyHistory, Model, ModelError};
 pub use self::linearizability::search::{Exhausted, Limits};
 use self::linearizability::search::{SearchResult, decide};
+pub use self::list_append::format::to_elle_history;
 use self::operation::{Operation, Outcome};
 use self::report::{Report, UndecidedKey, Violation};
 use self::specification::{CheckResult, Specification};

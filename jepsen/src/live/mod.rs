@@ -19,8 +19,8 @@
 //! | `summary`, `report` | the result as text, JSON and an HTML page with charts |
 
 pub mod ageing;
-pub(crate) mod containment;
-pub(crate) mod copies;
+pub mod containment;
+pub mod copies;
 pub mod disks;
 pub mod latencies;
 pub mod load;

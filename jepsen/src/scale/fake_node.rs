@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use catena_master::internal::NodeModel;
+use catena_master::node_model::NodeModel;
 use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, DeltaItem, Role, Settings};
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::ids::{ClusterId, DiskId, NodeId, Seq};

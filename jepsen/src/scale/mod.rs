@@ -35,6 +35,7 @@ use tokio::task::JoinSet;
 
 use fake_node::FakeNode;
 use outage::LostZone;
+pub use outage::ZoneOutage;
 use store::Store;
 use traffic::Meter;
 pub use traffic::Traffic;

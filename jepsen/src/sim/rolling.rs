@@ -5,7 +5,7 @@
 //! and a long downtime, and both gates. One of the two shards takes many times as long to copy. A
 //! seed is run once for each *moment*, which is a stop and the node that then loses its disk.
 
-use catena_chainnode::internal::StartPhase;
+use catena_chainnode::StartPhase;
 use catena_proto::ids::ShardId;
 
 use super::cluster::Cluster;

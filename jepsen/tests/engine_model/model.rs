@@ -10,7 +10,7 @@ use catena_chainnode::engine::{
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId, ShardId};
-use catena_proto::internal::transaction::OpenRecord;
+use catena_proto::transaction::OpenRecord;
 
 /// All shards of the test. Their boundaries are the multiples of [`SHARD_WIDTH`] in a key's first
 /// byte.

@@ -16,12 +16,10 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{
     Epoch, Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo,
 };
-use catena_proto::internal::transaction::{
-    AttemptId, Branch, Decision, LogPosition, TransactionRecord,
-};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::Outcome;
 use catena_proto::rng::Rng;
+use catena_proto::transaction::{AttemptId, Branch, Decision, LogPosition, TransactionRecord};
 
 use crate::engine_model::model::{SHARDS, Shard};
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
-use catena_jepsen::internal::{floor, merge, recovery, stamp, transaction, turn};
 use catena_jepsen::model::{
-    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
+    Bounds, Limits, Mutation, Rules, Scenario, check, floor, format_steps, merge, recovery,
+    scenario, script, split, stamp, transaction, turn,
 };
 use catena_proto::rng::Rng;
 use stateright::Model;

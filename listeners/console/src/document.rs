@@ -6,7 +6,7 @@
 use catena_client::admin::{
     ChainSummary, ClusterStatus, ClusterView, DiskState, MasterSummary, NodeSummary, StopSummary,
 };
-use catena_proto::internal::quota::{Policy, QuotaUse, Quotas};
+use catena_proto::quota::{Policy, QuotaUse, Quotas};
 use catena_proto::range::printable;
 use catena_proto::wire;
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_client::admin::{Alarm, ChainState, ClusterStatus, ClusterView};
 use catena_daemon::clock;
-use catena_proto::internal::alarm_subject::AlarmSubject;
+use catena_proto::alarm_subject::AlarmSubject;
 use catena_proto::wire;
 use catena_security::Peer;
 use tonic::{Code, Status};

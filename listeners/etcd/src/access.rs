@@ -6,9 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::access::{AccessTable, Identity};
+use catena_proto::access::{AccessTable, AccountChange, Identity, Password};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::accounts::{AccountChange, Password};
 use catena_proto::range::KeyRange;
 use futures::future::BoxFuture;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Buf, Bytes};
-use catena_shares::internal::{FairBudget, Party, Share};
+use catena_shares::{FairBudget, Party, Share};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::errors::Refusal;
 use catena_proto::range::KeyRange;
-use catena_shares::internal::{Party, REQUEST_COST, Slot};
+use catena_shares::{Party, REQUEST_COST, Slot};
 use futures::stream::BoxStream;
 
 use crate::access::{Caller, Need, denied};

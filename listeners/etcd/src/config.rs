@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::ids::{ClusterId, NodeId};
-use catena_proto::internal::{ETCD_NAMESPACE_BYTES_MAX, is_etcd_namespace};
 use catena_proto::level::Level;
+use catena_proto::listener_rows::{ETCD_NAMESPACE_BYTES_MAX, is_etcd_namespace};
 use catena_proto::wire::RecordedOperation;
 
 /// The settings of one listener.

@@ -1,8 +1,7 @@
 //! The errors of calls. Clients compare the texts that start with `etcdserver:`, so those are etcd's
 //! own, with etcd's codes (K13).
 
-use catena_client::Cause;
-use catena_client::internal::CauseDetail;
+use catena_client::{Cause, CauseDetail};
 use tonic::{Code, Status};
 
 use crate::limits::KEY_BYTES_MAX;

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::Contender;
-use catena_client::{Batch, Expect};
+use catena_client::{Batch, Contender, Expect};
 use catena_proto::limits::TTL_MAX;
-use catena_shares::internal::{Party, REQUEST_COST};
+use catena_shares::{Party, REQUEST_COST};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::Instant;

@@ -25,7 +25,7 @@ mod copies;
 mod error;
 mod feed;
 mod http;
-mod import;
+pub mod import;
 mod index;
 mod kv;
 mod lease;
@@ -39,32 +39,17 @@ mod space;
 mod store;
 mod upkeep;
 mod watch;
-mod wire;
+pub mod wire;
 
-/// Items for the `catena` binary and for tests, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::access::{
-        Account, AccountChanger, AccountCheck, Authenticator, Caller, ChangeError, Credentials,
-        Need,
-    };
-    pub use crate::config::{Config, LevelSource, Mutant, Recorder, Version, parse_namespace};
-    pub use crate::copies::{DeletedValues, Deletions, finish_deletions};
-    pub use crate::limits::{
-        CONNECTION_WINDOW_BYTES, REQUEST_BYTES_DEFAULT, REQUEST_BYTES_MAX, REVISION_KEYS_MAX,
-        STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
-    };
-    pub use crate::rows::{is_ephemeral_row, namespace_divided_by, row_of_key};
-    pub use crate::server::{Connect, Server};
-    pub use crate::store::mark_raised;
-
-    /// The parts of `catena import-etcd`.
-    pub mod import {
-        pub use crate::import::*;
-    }
-
-    /// The messages of etcd's API, and gRPC clients for it.
-    pub mod wire {
-        pub use crate::wire::generated::*;
-    }
-}
+pub use self::access::{
+    Account, AccountChanger, AccountCheck, Authenticator, Caller, ChangeError, Credentials, Need,
+};
+pub use self::config::{Config, LevelSource, Mutant, Recorder, Version, parse_namespace};
+pub use self::copies::{DeletedValues, Deletions, finish_deletions};
+pub use self::limits::{
+    CONNECTION_WINDOW_BYTES, REQUEST_BYTES_DEFAULT, REQUEST_BYTES_MAX, REVISION_KEYS_MAX,
+    STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
+};
+pub use self::rows::{is_ephemeral_row, namespace_divided_by, row_of_key};
+pub use self::server::{Connect, Server};
+pub use self::store::mark_raised;

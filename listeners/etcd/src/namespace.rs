@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use catena_proto::level::Level;
-use catena_shares::internal::{FairBudget, Throttle};
+use catena_shares::{FairBudget, Throttle};
 use tokio::sync::Mutex;
 
 use crate::budget::Budget;

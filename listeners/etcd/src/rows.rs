@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use catena_client::ScanRange;
-use catena_proto::internal::ETCD_PREFIX;
+use catena_proto::listener_rows::ETCD_PREFIX;
 use catena_proto::range::KeyRange;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -504,7 +504,7 @@ mod tests {
 
     use super::*;
     use crate::limits::KEY_BYTES_MAX;
-    use catena_proto::internal::ETCD_NAMESPACE_BYTES_MAX;
+    use catena_proto::listener_rows::ETCD_NAMESPACE_BYTES_MAX;
 
     #[test]
     fn names_keep_their_stored_form_and_parse_back() {

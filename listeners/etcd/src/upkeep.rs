@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_client::{Batch, Expect};
-use catena_proto::internal::backoff::Backoff;
+use catena_proto::backoff::Backoff;
 use futures::StreamExt;
 use tokio::time::{Instant, sleep};
 

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use catena_proto::range::{KeyRange, key_after};
 
-pub(crate) use self::generated::*;
+pub use self::generated::*;
 use crate::error::{Error, Result};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]
-pub(crate) mod generated {
+mod generated {
     pub use self::{etcdserverpb::*, v3electionpb::*, v3lockpb::*};
 
     mod etcdserverpb {

@@ -2,8 +2,8 @@
 
 use std::fmt::Debug;
 
-use catena_proto::internal::node_quotas::PrefixStatus;
-use catena_proto::internal::quota::QuotaChange;
+use catena_proto::node_quotas::PrefixStatus;
+use catena_proto::quota::QuotaChange;
 use futures::future::BoxFuture;
 
 use crate::Denied;

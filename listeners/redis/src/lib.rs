@@ -37,24 +37,17 @@ mod store;
 mod transaction;
 
 pub use self::access::{Access, Denied, OpenAccess};
+pub use self::commands::has_command;
 pub use self::connection::Socket;
-pub use self::keyspace::INTERNAL_PREFIX;
-pub use self::server::Server;
+pub use self::database_quotas::DatabaseQuotas;
+pub use self::feed::SUBSCRIBERS_PREFIX;
+pub use self::generations::{Build, HeadedShards, seal_of, sweep};
+pub use self::import::{Import, ImportError, Importer, Part, PartKind};
+pub use self::keyspace::{INTERNAL_PREFIX, database_prefix};
+pub use self::node::Node;
+pub use self::sentinel::{Address, Peers, Report};
+pub use self::server::{
+    Server, on_evicted, on_probe, server_of, set_database_quotas, set_level_source, watch_peers,
+};
 pub use self::stats::Stats;
 pub use self::store::Store;
-
-/// Items for the `catena` binary, which the compatibility promises do not cover.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::commands::has_command;
-    pub use crate::database_quotas::DatabaseQuotas;
-    pub use crate::feed::SUBSCRIBERS_PREFIX;
-    pub use crate::generations::{Build, HeadedShards, seal_of, sweep};
-    pub use crate::import::{Import, ImportError, Importer, Part, PartKind};
-    pub use crate::keyspace::database_prefix;
-    pub use crate::node::Node;
-    pub use crate::sentinel::{Address, Peers, Report};
-    pub use crate::server::{
-        on_evicted, on_probe, server_of, set_database_quotas, set_level_source, watch_peers,
-    };
-}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use catena_shares::internal::{Ledger, Party};
+use catena_shares::{Ledger, Party};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

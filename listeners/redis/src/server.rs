@@ -11,7 +11,9 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::connection::{self, Socket};
+use crate::connection::{
+    Socket, {self},
+};
 use crate::database_quotas::DatabaseQuotas;
 use crate::feed::{Chore, LevelSource};
 use crate::info::Listener;

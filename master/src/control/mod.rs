@@ -22,7 +22,7 @@ mod restore;
 mod round;
 mod scaling;
 mod split;
-pub(crate) mod stop;
+pub mod stop;
 mod upgrade;
 mod why;
 

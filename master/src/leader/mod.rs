@@ -13,7 +13,7 @@ mod push_order;
 pub mod push_tracker;
 mod rest;
 mod rollback;
-pub(crate) mod stops;
+pub mod stops;
 mod subscribers;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The leader's responses to the question whether a process may stop.
 
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 use catena_proto::time::Mono;
 
 use super::Leader;

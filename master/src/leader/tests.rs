@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ClusterConfig, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, Seq, ShardId};
-use catena_proto::internal::quota::QuotaUse;
 use catena_proto::level::ProtocolRange;
+use catena_proto::quota::QuotaUse;
 use catena_proto::report::{
     LinkReport, NodeHealth, PushOutcome, ReplicaReport, ReplicaRole, Report,
 };

@@ -143,8 +143,9 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
+    /// Adds `delay` to each fsync of the Raft log, also to one in progress.
     #[cfg(feature = "testing")]
-    pub(crate) fn delay_fsyncs(&self, delay: std::time::Duration) {
+    pub fn delay_fsyncs(&self, delay: std::time::Duration) {
         self.elections.log().delay_fsyncs(delay);
     }
 

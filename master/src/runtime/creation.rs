@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use catena_proto::floor::default_min_copies;
 use catena_proto::ids::ClusterId;
-use catena_proto::internal::floor::default_min_copies;
 use catena_proto::level::Level;
 
 use super::Bootstrap;

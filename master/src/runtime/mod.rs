@@ -542,6 +542,17 @@ async fn serve(
 }
 
 impl RunningMaster {
+    /// Waits until this master leads, or a leader has replicated to it. Cancel-safe.
+    pub async fn membership_confirmed(&self) {
+        self.context.raft.membership_confirmed().await;
+    }
+
+    /// Returns true if this master has failed, and its own Raft group has confirmed its removal.
+    #[must_use]
+    pub fn is_removal_confirmed(&self) -> bool {
+        self.context.raft.is_removal_confirmed()
+    }
+
     /// Waits for a fatal error, which has already been logged. Cancel-safe.
     pub async fn failed(&self) -> Fatal {
         self.context.raft.failed().await

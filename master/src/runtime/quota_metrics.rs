@@ -1,7 +1,7 @@
 //! The leader's metrics of each quota's use and limit.
 
 use catena_daemon::metrics::gauge_value;
-use catena_proto::internal::quota::LimitStatus;
+use catena_proto::quota::LimitStatus;
 use catena_proto::range::printable;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use catena_proto::ids::MasterId;
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 use catena_proto::wire;
 use tokio::sync::oneshot;
 

@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use catena_proto::access::{AccessChange, AccessError, AccessTable, Name};
-use catena_proto::internal::accounts::{AccountChange, AccountError};
-use catena_proto::internal::quota::QuotaChange;
+use catena_proto::access::{
+    AccessChange, AccessError, AccessTable, AccountChange, AccountError, Name,
+};
 use catena_proto::level::Level;
+use catena_proto::quota::QuotaChange;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::MasterState;

@@ -7,17 +7,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_proto::access::{AccessChange, AccessTable};
+use catena_proto::access::{AccessChange, AccessTable, AccountChange};
 use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeInfo, Settings};
+use catena_proto::floor::Floors;
 use catena_proto::ids::{
     ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
-use catena_proto::internal::accounts::AccountChange;
-use catena_proto::internal::floor::Floors;
-use catena_proto::internal::merge::RetiredShard;
-use catena_proto::internal::quota::{QuotaChange, Quotas};
-use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
+use catena_proto::merge::RetiredShard;
+use catena_proto::quota::{QuotaChange, Quotas};
+use catena_proto::stop::Process;
 use serde::{Deserialize, Serialize};
 
 use super::rollout::RolloutStep;

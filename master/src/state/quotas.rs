@@ -1,8 +1,8 @@
 //! The commands that change quotas. The masters only validate and publish them; nodes enforce them.
 
 use catena_proto::config::{ConfigPosition, DeltaItem};
-use catena_proto::internal::quota::{LimitStatus, QuotaChange, Quotas};
 use catena_proto::level::Level;
+use catena_proto::quota::{LimitStatus, QuotaChange, Quotas};
 
 use super::MasterState;
 use super::command::{Applied, Command, Refused};

@@ -5,8 +5,8 @@
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Incarnation, NodeId};
-use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
+use catena_proto::stop::Process;
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, Command, MasterState, Refused};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_master::internal::NodeModel;
+use catena_master::node_model::NodeModel;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
-use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::level::Level;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{
     LinkReport, NodeHealth, PeerLatency, RANGE_CEDED, ReplicaReport, ReplicaRole,
 };

@@ -10,7 +10,7 @@ use catena_master::state::{
 };
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{Deletion, ReplicaReport, Report};
 use catena_proto::time::Mono;
 

@@ -1,13 +1,13 @@
 //! Whether a process may stop, the permits for that, and the members that short chains have lost.
 
-use catena_master::internal::StopVerdict::{Never, No, Yes};
-use catena_master::internal::{
+use catena_master::control::stop::StopVerdict::{Never, No, Yes};
+use catena_master::control::stop::{
     MasterStanding, STOP_PERMIT_LIFETIME, Shortfall, SizeLimit, StopObstacle, StopVerdict,
 };
 use catena_master::state::Change;
 use catena_proto::ids::{Incarnation, MasterId, NodeId, ShardId};
-use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
+use catena_proto::stop::Process;
 
 use crate::control::world::World;
 

@@ -15,14 +15,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::{Discrepancy, raise_level};
-use catena_master::internal::NodeModel;
 use catena_master::leader::{Leader, StepInput, SubscriptionId};
+use catena_master::node_model::NodeModel;
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId, Seq};
-use catena_proto::internal::quota::QuotaUse;
-use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::Level;
+use catena_proto::quota::QuotaUse;
+use catena_proto::reachability::lost_peers;
 use catena_proto::report::{
     DISK_FULL, DISK_LOW, Deletion, ItemRefused, MasterFrame, NodeFrame, PushOutcome, Report,
 };

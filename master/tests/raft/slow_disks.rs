@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use catena_master::internal::delay_fsyncs;
 use catena_proto::ids::MasterId;
 use catena_testkit::{eventually, eventually_some, require};
 use futures::future::join_all;
@@ -23,7 +22,7 @@ async fn started() -> Masters {
 
 fn slow_down(masters: &Masters, slow: &[u64], delay: Duration) {
     for id in slow {
-        delay_fsyncs(masters.raft(master(*id)), delay);
+        masters.raft(master(*id)).delay_fsyncs(delay);
     }
 }
 
@@ -66,7 +65,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_returns_as_a_follower() {
     let masters = started().await;
     let old = masters.raft(master(1));
     let term = old.metrics().term;
-    delay_fsyncs(old, HUNG);
+    old.delay_fsyncs(HUNG);
     let replaced = async {
         eventually_some(
             "another master leads",
@@ -80,7 +79,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_returns_as_a_follower() {
     };
     let (_, ()) = tokio::join!(old.propose(note("hung")), replaced);
     masters.propose(&note("during")).await;
-    delay_fsyncs(old, Duration::ZERO);
+    old.delay_fsyncs(Duration::ZERO);
     masters.agree_on("during").await;
     eventually("it follows", async || old.metrics().role == "follower").await;
     assert!(old.metrics().term > term);
@@ -107,7 +106,7 @@ async fn survives(slow: &[u64], delay: Duration) {
     for id in (1..=3).map(master).filter(|id| *id != new) {
         masters.restart(id).await.expect("it starts");
         if slow.contains(&id.get()) {
-            delay_fsyncs(masters.raft(id), delay);
+            masters.raft(id).delay_fsyncs(delay);
         }
     }
     masters.propose(&note("third")).await;

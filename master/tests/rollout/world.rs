@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::Observed;
-use catena_master::internal::NodeModel;
+use catena_master::node_model::NodeModel;
 use catena_master::rollout::RolloutController;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};

@@ -7,7 +7,7 @@ use catena_master::leader::push_tracker::full_delta;
 use catena_master::state::{ChainStep, Change, Command, MasterState};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{ConfigVersion, Epoch, ShardId};
-use catena_proto::internal::merge::{RETIRED_MAX, RetiredShard};
+use catena_proto::merge::{RETIRED_MAX, RetiredShard};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;

@@ -16,13 +16,12 @@ use catena_proto::ids::{
     SettingsVersion, ShardId,
 };
 
-use catena_proto::internal::quota::{Policy, QuotaChange};
 use catena_proto::level::Level;
+use catena_proto::quota::{Policy, QuotaChange};
 
-use crate::state::access;
 use crate::state::checker::{CheckedState, chain};
 use crate::state::format::{format_delta, list};
-use crate::state::{merge, split};
+use crate::state::{access, merge, split};
 
 /// A script interpreter over a checked state.
 pub(crate) struct Script {

@@ -3,16 +3,18 @@
 //! Every decision is a function of a local copy of the [`AccessTable`], so none needs a master.
 //! Authentication, which maps a certificate or token to an [`Identity`], is in `catena-security`.
 
-pub(crate) mod accounts;
+mod accounts;
 mod change;
-pub(crate) mod etcd;
+mod etcd;
 mod identity;
 mod rights;
 mod routes;
 mod table;
 mod token;
 
+pub use self::accounts::{AccountChange, AccountError, Accounts, Password};
 pub use self::change::{AccessChange, AccessError};
+pub use self::etcd::{ETCD_NAMESPACE_DEFAULT, ETCD_ROOT, EtcdChange, EtcdUsers, stored_names};
 pub use self::identity::{Identity, Name, NameError, SessionOwner};
 pub use self::rights::{Action, Denied, RESP_INTERNAL_PREFIX, Rights};
 pub use self::routes::{GRPC_ROUTES, Route, Rule, grpc_route, http_rule, is_console_path};
@@ -30,3 +32,5 @@ pub const FORWARDED_FOR_HEADER: &str = "catena-forwarded-for";
 /// The metadata key with the key digest of a forwarded caller's certificate, so that the receiver
 /// can apply a revocation that the forwarding node lacks.
 pub const FORWARDED_KEY_HEADER: &str = "catena-forwarded-key";
+/// Maximum roles or grants in one change of the access table, which bounds the size of its event.
+pub const CHANGE_ITEMS_MAX: usize = 256;

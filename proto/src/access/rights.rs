@@ -10,10 +10,10 @@ use bytes::Bytes;
 
 use super::{ADMIN_ROLE, AccessTable, Grant, MONITOR_ROLE, User};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
-use crate::internal::turn::GrantRequest;
-use crate::internal::{etcd_keys_described_by, is_at_or_after};
+use crate::listener_rows::etcd_keys_described_by;
 use crate::op::{Command, WriteOp};
-use crate::range::KeyRange;
+use crate::range::{KeyRange, is_at_or_after};
+use crate::turn::GrantRequest;
 
 /// The prefix of the rows in which the listeners for Redis clients keep scripts and cursors.
 pub const RESP_INTERNAL_PREFIX: &str = "resp/internal/";
@@ -141,7 +141,9 @@ impl Rights {
             .collect()
     }
 
-    pub(crate) fn may_write_within(&self, range: &KeyRange) -> bool {
+    /// Returns true if these rights allow writing some key of `range`.
+    #[must_use]
+    pub fn may_write_within(&self, range: &KeyRange) -> bool {
         let mut granted = self.write.ranges.iter();
         granted.any(|granted| granted.overlap(range).is_some())
     }
@@ -418,7 +420,7 @@ mod tests {
 
     #[test]
     fn the_listeners_reach_their_own_rows_alone() {
-        let rights = crate::internal::listener_rights();
+        let rights = crate::listener_rows::listener_rights();
         let own = ["etcd/", "resp/"].map(|prefix| KeyRange::prefix(prefix.into()));
         assert_eq!(rights.readable(&KeyRange::all()), own);
         assert!(rights.may_write_within(&KeyRange::prefix("etcd/default/".into())));

@@ -7,13 +7,13 @@
 use serde::{Deserialize, Serialize};
 
 pub use crate::candidate::Candidate;
+use crate::floor::Floors;
 use crate::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, Seq, ShardId};
-use crate::internal::floor::Floors;
-use crate::internal::merge::{MergePlan, RETIRED_MAX, RetiredShard};
-use crate::internal::quota::Quotas;
 use crate::level::Level;
 use crate::limits;
 pub use crate::masters::MasterInfo;
+use crate::merge::{MergePlan, RETIRED_MAX, RetiredShard};
+use crate::quota::Quotas;
 pub use crate::range::{KeyRange, key_after};
 pub use crate::settings::Settings;
 use crate::shared_map::SharedMap;

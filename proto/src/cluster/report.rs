@@ -11,10 +11,10 @@ use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, MasterId, NodeId, Seq, SettingsVersion,
     ShardId,
 };
-use crate::internal::quota::QuotaUse;
-use crate::internal::replica_data::ReplicaData;
 use crate::level::ProtocolRange;
 use crate::load::NodeLoad;
+use crate::quota::QuotaUse;
+use crate::replica_data::ReplicaData;
 use crate::stats::RequestStats;
 
 /// Name of the alarm of a node that refuses writes for lack of disk space.

@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::{ParseError, bounded, counted, each};
 use crate::access::{
-    AccessChange, AccessTable, AccessVersion, Digest, Grant, Name, Role, TOKENS_MAX, User,
+    AccessChange, AccessTable, AccessVersion, CHANGE_ITEMS_MAX, Digest, Grant, Name, Role,
+    TOKENS_MAX, User,
 };
-use crate::internal::accounts::CHANGE_ITEMS_MAX;
 use crate::wire::change_access_request::Change;
 use crate::{limits, wire};
 

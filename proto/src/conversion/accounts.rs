@@ -2,12 +2,13 @@
 
 use super::access::{digest, digest_bytes, name};
 use super::{ParseError, bounded, counted, each, invalid};
-use crate::access::Name;
-use crate::internal::accounts::{AccountChange, Accounts, CHANGE_ITEMS_MAX, EtcdChange, Password};
-use crate::internal::is_etcd_namespace;
+use crate::access::{AccountChange, Accounts, CHANGE_ITEMS_MAX, EtcdChange, Name, Password};
 use crate::limits::KEY_BYTES_MAX;
+use crate::listener_rows::is_etcd_namespace;
 use crate::wire::account_change::Kind;
-use crate::wire::{self, account_table};
+use crate::wire::{
+    account_table, {self},
+};
 
 fn namespace(text: String) -> Result<String, ParseError> {
     let why = "it is not the name of an etcd namespace";

@@ -6,13 +6,12 @@ use super::expect::expect;
 use super::transaction_record::span_in;
 use super::{ParseError, elements, invalid, key, one_of, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
-use crate::internal::markers;
-use crate::internal::transaction::{RANGES_MAX, SHARDS_MAX, Transaction};
-use crate::internal::turn::{Queueing, Reserve, Turn};
 use crate::op::Command;
 use crate::range::KeyRange;
+use crate::transaction::{RANGES_MAX, SHARDS_MAX, Transaction};
+use crate::turn::{Queueing, Reserve, Turn};
 use crate::wire::batch_condition::Expect as WireExpect;
-use crate::{limits, wire};
+use crate::{limits, markers, wire};
 
 /// Parses a requested TTL, where 0 means none.
 pub(super) fn ttl(ms: u64) -> Option<Duration> {

@@ -400,8 +400,8 @@ mod tests {
     use crate::access::SessionOwner;
     use crate::conversion::state_page::session_in;
     use crate::ids::{LogTime, RequestNo, SessionId, SlotNo};
-    use crate::internal::transaction::LogPosition;
     use crate::message::{SessionState, SlotState, StatePage, StateRow};
+    use crate::transaction::LogPosition;
 
     const LINK: LinkId = LinkId {
         incarnation: Incarnation::new(5),

@@ -1,18 +1,17 @@
 //! Conversion of chains, nodes, settings, cluster configurations and deltas (`config.proto`).
 
-use super::{ParseError, bounded, counted, each, id_bytes};
-use super::{lost_members, merge};
+use super::{ParseError, bounded, counted, each, id_bytes, lost_members, merge};
 use crate::config::{
     Candidate, ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange,
     Learner, MasterInfo, Member, NodeInfo, Settings,
 };
+use crate::floor::Floors;
 use crate::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, Seq, SettingsVersion,
     ShardId,
 };
-use crate::internal::floor::Floors;
-use crate::internal::merge::RETIRED_MAX;
 use crate::level::{Level, ProtocolRange};
+use crate::merge::RETIRED_MAX;
 use crate::shared_map::SharedMap;
 use crate::{limits, wire};
 

@@ -8,10 +8,10 @@ use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, KeyRange,
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
-use crate::internal::ETCD_NAMESPACE_BYTES_MAX;
-use crate::internal::quota::QuotaUse;
-use crate::internal::reachability::LOST_PEERS_MAX;
 use crate::level::ProtocolRange;
+use crate::listener_rows::ETCD_NAMESPACE_BYTES_MAX;
+use crate::quota::QuotaUse;
+use crate::reachability::LOST_PEERS_MAX;
 use crate::report::{
     Deletion, EtcdListener, ForwardedLinks, ItemRefused, LinkReport, MasterFrame, NodeFrame,
     NodeHealth, NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole, Report,

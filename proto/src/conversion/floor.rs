@@ -2,8 +2,8 @@
 
 use super::config::shard_parent;
 use super::{ParseError, counted};
+use crate::floor::Floors;
 use crate::ids::ShardId;
-use crate::internal::floor::Floors;
 use crate::{limits, wire};
 
 impl From<&Floors> for wire::Floors {

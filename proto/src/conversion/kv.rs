@@ -7,11 +7,11 @@ use super::batch::{left, left_ms};
 use super::{ParseError, bounded, counted, each, elements, id_bytes, invalid, key, value};
 use crate::call::{
     CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header, OpenSessionCall,
-    RoutesCall, RoutesPage, ScanCall, ScanPage, ScanRow, StaleBound,
+    RoutesCall, RoutesPage, SEEN_ALL, ScanCall, ScanPage, ScanRow, StaleBound,
 };
 use crate::config::KeyRange;
 use crate::ids::{ClusterId, RequestNo, Seq, SessionId, ShardId, SlotNo};
-use crate::internal::{SEEN_ALL, SHARD_STARTS_MAX};
+use crate::limits::SHARD_STARTS_MAX;
 use crate::op::{RequestId, Row};
 use crate::{limits, wire};
 

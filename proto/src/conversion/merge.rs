@@ -2,7 +2,7 @@
 
 use super::ParseError;
 use crate::ids::{ConfigVersion, Epoch, ShardId};
-use crate::internal::merge::{MergePlan, RetiredShard};
+use crate::merge::{MergePlan, RetiredShard};
 use crate::{limits, wire};
 
 pub(super) fn encode_merge(right: ShardId, plan: Option<&MergePlan>) -> wire::PendingMerge {

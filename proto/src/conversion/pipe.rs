@@ -8,14 +8,13 @@ use super::batch::{command, left, left_ms};
 use super::expect::expect;
 use super::kv::{bound, request, stale_bound};
 use super::{ParseError, invalid, key, one_of, value};
-use crate::call::{Call, CallBody, CallId, CallResponse, Freshness};
-use crate::call::{Header, ScanCall};
+use crate::call::{Call, CallBody, CallId, CallResponse, Freshness, Header, ScanCall};
 use crate::config::KeyRange;
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
-use crate::internal::SHORT_SCAN_ROWS_MAX;
-use crate::internal::turn::GrantRequest;
+use crate::limits::SHORT_SCAN_ROWS_MAX;
 use crate::op::{Command, Outcome, Row, WriteOp};
+use crate::turn::GrantRequest;
 use crate::wire;
 
 impl From<Call> for wire::Request {

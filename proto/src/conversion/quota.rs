@@ -2,11 +2,12 @@
 
 use super::{ParseError, bounded, counted, each, invalid, one_of};
 use crate::access::{Name, NameError};
-use crate::internal::quota::{
+use crate::quota::{
     PREFIX_BYTES_MAX, PREFIX_QUOTAS_MAX, Policy, PrefixQuota, PrefixUse, QuotaChange, QuotaUse,
     Quotas, USER_LIMITS_MAX, UserLimit, UserUse,
 };
-use crate::wire::{self, change_quota_request::Change};
+use crate::wire::change_quota_request::Change;
+use crate::wire::{self};
 
 fn policy_to_wire(policy: Option<Policy>) -> i32 {
     i32::from(match policy {

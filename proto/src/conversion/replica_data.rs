@@ -1,7 +1,7 @@
 //! Conversion of [`ReplicaData`]. Nodes and masters before catena 0.6 have no field for it, and use
 //! fixed texts in the report's `why`.
 
-use crate::internal::replica_data::ReplicaData;
+use crate::replica_data::ReplicaData;
 use crate::report::{RANGE_CEDED, STATE_INCOMPLETE};
 use crate::wire;
 

@@ -4,7 +4,7 @@ use super::state_page::{row_in, row_out};
 use super::transaction_record::span_in;
 use super::{ParseError, counted};
 use crate::config::KeyRange;
-use crate::internal::salvage::{DAMAGED_RANGES_MAX, Salvage};
+use crate::salvage::{DAMAGED_RANGES_MAX, Salvage};
 use crate::{limits, wire};
 
 impl From<KeyRange> for wire::KeySpan {

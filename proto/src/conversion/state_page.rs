@@ -8,11 +8,10 @@ use super::transaction_record::{open_in, open_out};
 use super::{ParseError, bounded, counted};
 use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
-use crate::internal::packed_rows::PackedRows;
-use crate::internal::transaction::OPEN_RECORDS_MAX;
 use crate::message::{SessionState, SlotState, StatePage, StateRow};
-use crate::record;
-use crate::{limits, wire};
+use crate::packed_rows::PackedRows;
+use crate::transaction::OPEN_RECORDS_MAX;
+use crate::{limits, record, wire};
 
 pub(super) fn page_out(page: StatePage) -> wire::StatePage {
     let mut out = wire::StatePage {

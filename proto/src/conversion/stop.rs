@@ -1,7 +1,7 @@
 //! The process in a request of the service `Stops`.
 
 use crate::ids::{MasterId, NodeId};
-use crate::internal::stop::Process;
+use crate::stop::Process;
 use crate::wire::stop_request;
 
 impl From<Process> for stop_request::Process {

@@ -9,7 +9,7 @@ use super::transaction_record::{
 use super::write::{found_row, parse_found_row};
 use super::{ParseError, counted, invalid};
 use crate::ids::{NodeId, Seq, ShardId};
-use crate::internal::transaction::{
+use crate::transaction::{
     BranchResult, FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,
 };
 use crate::wire::transaction_message::Body as Wire;

@@ -10,13 +10,14 @@ use super::chain::origin;
 use super::kv::bound;
 use super::{ParseError, counted, invalid, key};
 use crate::ids::{Epoch, Seq, ShardId};
-use crate::internal::transaction::{
+use crate::range::KeyRange;
+use crate::record::{Effects, decode_effects, encode_effects};
+use crate::transaction::{
     AttemptId, Branch, Decision, LockMode, LockSet, LogPosition, OpenRecord, Prepare, RANGES_MAX,
     SHARDS_MAX, TransactionRecord, Verdict,
 };
-use crate::range::KeyRange;
-use crate::record::{Effects, decode_effects, encode_effects};
-use crate::wire::{self, transaction_record::Kind};
+use crate::wire::transaction_record::Kind;
+use crate::wire::{self};
 
 impl TransactionRecord {
     /// Encodes the record for the log and the engine.

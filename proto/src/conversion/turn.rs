@@ -12,12 +12,10 @@ use super::write::{found_row, parse_found_row};
 use super::{ParseError, counted, elements, invalid, key};
 use crate::call::Header;
 use crate::ids::Seq;
-use crate::internal::transaction::RANGES_MAX;
-use crate::internal::turn::{
-    GrantRequest, Granted, HOLD_MAX, HOLD_MIN, ROWS_MAX, Token, Turn, TurnRequest,
-};
 use crate::limits::LARGE_BATCH_OPS_MAX;
 use crate::range::KeyRange;
+use crate::transaction::RANGES_MAX;
+use crate::turn::{GrantRequest, Granted, HOLD_MAX, HOLD_MIN, ROWS_MAX, Token, Turn, TurnRequest};
 use crate::wire;
 
 const TOKEN_BYTES: usize = 24;

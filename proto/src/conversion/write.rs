@@ -9,13 +9,11 @@ use super::expect::expect;
 use super::kv::{header, request};
 use super::{ParseError, counted, invalid, key, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
-use crate::call::{BatchCall, WriteCall, WriteResponse};
+use crate::call::{BatchCall, SEEN_ALL, WriteCall, WriteResponse};
 use crate::ids::{Seq, SessionId, ShardId};
-use crate::internal::SEEN_ALL;
-use crate::internal::markers;
-use crate::internal::transaction::TransactionCall;
 use crate::op::{Expect, Outcome, Row, WriteOp};
-use crate::{limits, wire};
+use crate::transaction::TransactionCall;
+use crate::{limits, markers, wire};
 
 /// A single-key write as the wire request of the matching `Kv` method.
 #[derive(Clone, Debug, PartialEq)]

@@ -11,10 +11,10 @@ use crate::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq,
     SessionId, ShardId, SlotNo,
 };
-use crate::internal::packed_rows::PackedRows;
-use crate::internal::transaction::{LogPosition, OpenRecord, TransactionMessage};
 use crate::op::Outcome;
+use crate::packed_rows::PackedRows;
 use crate::record::Group;
+use crate::transaction::{LogPosition, OpenRecord, TransactionMessage};
 
 /// A message between the replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

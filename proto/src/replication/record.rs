@@ -19,8 +19,8 @@ use smallvec::SmallVec;
 
 use crate::access::SessionOwner;
 use crate::ids::{Incarnation, LogTime, Origin, Seq, SessionId, ShardId};
-use crate::internal::transaction::TransactionPayload;
 use crate::op::{Outcome, RequestId};
+use crate::transaction::TransactionPayload;
 
 pub use self::outcome::{decode_outcome, encode_outcome};
 pub(crate) use self::read::get_varint;

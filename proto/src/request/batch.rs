@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::internal::batch_overhead_bytes;
 use crate::limits;
+use crate::limits::batch_overhead_bytes;
 use crate::op::Expect;
 
 /// Conditions, reads and changes that are evaluated atomically.

@@ -11,8 +11,8 @@ use crate::batch::Batch;
 use crate::config::{ChainConfig, KeyRange, NodeInfo};
 use crate::errors::Refusal;
 use crate::ids::{ClusterId, Epoch, Seq, SessionId, ShardId};
-use crate::internal::turn::Granted;
 use crate::op::{Command, Found, Outcome, RequestId, Row, WriteOp};
+use crate::turn::Granted;
 
 /// The gRPC metadata key with which a unary call or a scan names the chain epoch of its route, in
 /// decimal. It has the effect of [`Call::epoch`].
@@ -282,3 +282,14 @@ pub struct RoutesPage {
     /// The start key of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
+
+/// The metadata of a scan whose client tracks the positions that it has seen. The versions of the
+/// rows are not enough for that, because a scan also shows which keys were deleted.
+pub const POSITIONS_METADATA: &str = "catena-positions";
+
+/// The header with a random number that all connections of one client share, for fair shares.
+pub const CLIENT_HEADER: &str = "catena-client";
+
+/// The `seen` bound that stands for a write without a position, and makes a read linearizable. No log
+/// reaches it, and JSON numbers hold it exactly.
+pub const SEEN_ALL: u64 = (1 << 53) - 1;

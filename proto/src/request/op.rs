@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
-use crate::internal::transaction::Transaction;
-use crate::internal::turn::{GrantRequest, Token};
 use crate::restore::RestoredRow;
+use crate::transaction::Transaction;
+use crate::turn::{GrantRequest, Token};
 
 /// A condition on a key, in a compare-and-swap or a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

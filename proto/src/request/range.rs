@@ -3,8 +3,6 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::internal::is_at_or_after;
-
 /// The keys from `start` (inclusive) to `end` (exclusive), in bytewise order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
@@ -87,6 +85,16 @@ pub fn printable(bytes: &[u8]) -> String {
         }
     }
     text
+}
+
+/// Returns true if `key` is at or after `start`, the first key of a range.
+///
+/// An empty `start` is a dangling pointer. With AVX-512, glibc's `memcmp` takes 90 ns for that
+/// instead of 2, because the processor must suppress the fault of a masked load.
+#[inline]
+#[must_use]
+pub fn is_at_or_after(key: &[u8], start: &[u8]) -> bool {
+    start.is_empty() || key >= start
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Samples of quotas and their use, and the bounds of a table.
 
-use catena_proto::internal::quota::{
+use catena_proto::quota::{
     PREFIX_QUOTAS_MAX, Policy, PrefixUse, QUOTA_BYTES_MIN, QuotaChange, QuotaError, QuotaUse,
     Quotas, USER_LIMITS_MAX, UserUse,
 };

@@ -1,17 +1,16 @@
 //! Facts that catena 0.5 sends and expects as texts or as shapes of other fields. The literals here
 //! are that release's.
 
+use catena_proto::alarm_subject::AlarmSubject;
 use catena_proto::batch::Batch;
 use catena_proto::call::{Call, CallBody};
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, MasterId, NodeId, Seq, ShardId};
-use catena_proto::internal::alarm_subject::AlarmSubject;
-use catena_proto::internal::replica_data::ReplicaData;
-use catena_proto::internal::{markers, refusal_marks};
 use catena_proto::op::Command;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{ReplicaReport, master_unreachable_detail};
-use catena_proto::wire;
+use catena_proto::{markers, refusal_marks, wire};
 
 use crate::conversion::round_trip;
 

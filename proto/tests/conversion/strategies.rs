@@ -2,28 +2,29 @@
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
-use catena_proto::call::{Call, CallBody, CallId, CallResponse, Freshness, Header, StaleBound};
-use catena_proto::call::{ScanCall, ScanPage, ScanRow};
+use catena_proto::call::{
+    Call, CallBody, CallId, CallResponse, Freshness, Header, ScanCall, ScanPage, ScanRow,
+    StaleBound,
+};
 use catena_proto::codec::Frame;
 use catena_proto::config::{
     Candidate, ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, DeltaItem, KeyRange,
     Learner, MasterInfo, Member, NodeInfo, Settings,
 };
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::floor::Floors;
 use catena_proto::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, RequestNo, Seq,
     SessionId, SettingsVersion, ShardId, SlotNo,
 };
-use catena_proto::internal::floor::Floors;
-use catena_proto::internal::markers;
-use catena_proto::internal::merge::{MergePlan, RetiredShard};
 use catena_proto::level::Level;
-use catena_proto::limits;
 use catena_proto::load::{NodeLoad, RequestSpan, ShardLoad};
+use catena_proto::merge::{MergePlan, RetiredShard};
 use catena_proto::op::{Command, Expect, Outcome, RequestId, Row, WriteOp};
 use catena_proto::report::{Report, SettingsReport};
 use catena_proto::split_policy::SplitPolicy;
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
+use catena_proto::{limits, markers};
 use proptest::prelude::*;
 
 use super::quotas::{quota_use, quotas};

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::ids::*;
-use catena_proto::internal::transaction::*;
-use catena_proto::internal::turn::{GrantRequest, Queueing, Reserve, Token, Turn, TurnRequest};
 use catena_proto::message::{Body, Message};
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, Effects, NewValue};
+use catena_proto::transaction::*;
+use catena_proto::turn::{GrantRequest, Queueing, Reserve, Token, Turn, TurnRequest};
 use catena_proto::wire;
 use proptest::prelude::*;
 

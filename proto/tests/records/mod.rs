@@ -296,7 +296,7 @@ fn largest_batch_fits_one_record_and_a_plain_put_stays_compact() {
         builder.take().expect("one record")
     };
     for ops in [limits::BATCH_OPS_MAX, limits::LARGE_BATCH_OPS_MAX] {
-        let overhead = catena_proto::internal::batch_overhead_bytes(ops);
+        let overhead = catena_proto::limits::batch_overhead_bytes(ops);
         let each = (limits::BATCH_BYTES_MAX - overhead) / ops;
         let effect = Effect {
             key: vec![b'k'; each / 2].into(),

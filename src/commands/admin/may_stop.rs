@@ -7,17 +7,16 @@ use std::time::Duration;
 use catena_client::Masters;
 use catena_client::admin::{StopSummary, StopVerdict};
 use catena_proto::ids::{MasterId, NodeId};
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 use catena_proto::wire;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::progress::WaitReasons;
 use super::status::json::StopLine;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::cli::{Global, arguments};
+use crate::cli::{Global, arguments, cluster};
 
 /// The pause between two requests of a command that waits.
 const ASK_EVERY: Duration = Duration::from_millis(500);

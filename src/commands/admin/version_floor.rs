@@ -8,8 +8,7 @@
 use catena_client::admin::restore::raise_versions_in;
 use catena_client::{Client, Error, KeyRange, Seq};
 use catena_daemon::clock::wall_ms;
-use catena_proto::internal::VERSION_MARGIN;
-use catena_proto::limits::VERSION_FLOOR_MAX;
+use catena_proto::limits::{VERSION_FLOOR_MAX, VERSION_MARGIN};
 
 use crate::cli::exit::Failure;
 use crate::commands::admin::timestamp::rfc3339;
@@ -129,7 +128,7 @@ impl VersionFloor {
         if self.floor >= Seq::new(self.position.get() + VERSION_MARGIN) {
             return Ok(());
         }
-        catena_etcd::internal::mark_raised(client, range).await
+        catena_etcd::mark_raised(client, range).await
     }
 }
 

@@ -8,11 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{is_lock_row, is_waiter_key};
-use catena_etcd::internal::is_ephemeral_row;
-use catena_proto::internal::RESTORE_KEY;
-use catena_resp::INTERNAL_PREFIX;
-use catena_resp::internal::database_prefix;
+use catena_client::{is_lock_row, is_waiter_key};
+use catena_etcd::is_ephemeral_row;
+use catena_proto::listener_rows::RESTORE_KEY;
+use catena_resp::{INTERNAL_PREFIX, database_prefix};
 use serde::Serialize;
 
 use crate::cli::output::printable;

@@ -2,9 +2,8 @@
 
 use std::io::IsTerminal;
 
-use catena_client::internal::Walk;
-use catena_client::{Client, KeyRange, ScanRange};
-use catena_proto::internal::audit::describe_range;
+use catena_client::{Client, KeyRange, ScanRange, Walk};
+use catena_proto::audit::describe_range;
 use indicatif::ProgressBar;
 use serde::Serialize;
 

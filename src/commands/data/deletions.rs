@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Cause, Client, Error, SecurityFailure};
-use catena_etcd::internal::Deletions;
+use catena_etcd::Deletions;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::exit::{Exit, Failure};

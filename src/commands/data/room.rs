@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use catena_client::{Options, SecurityFailure};
-use catena_proto::internal::quota::{PrefixQuota, PrefixUse, Quotas};
+use catena_proto::quota::{PrefixQuota, PrefixUse, Quotas};
 use catena_proto::wire;
 use futures::future::select_ok;
 
-use crate::cli::Global;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Format, format_bytes, format_keys, printable, warn};
+use crate::cli::{Global, cluster};
 
 /// The time in which an eviction or a size reaches the masters, through two reports.
 const REPORTED_AFTER: Duration = Duration::from_millis(2500);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_client::{Consistency, ScanRange, ScanRow};
-use catena_etcd::internal::Deletions;
+use catena_etcd::Deletions;
 use catena_proto::range::key_after;
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use catena_client::Connector;
-use catena_etcd::internal::parse_namespace;
+use catena_etcd::parse_namespace;
 
 use super::NAME;
 use crate::cli::arguments;

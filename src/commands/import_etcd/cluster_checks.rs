@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use catena_client::admin::ClusterView;
-use catena_etcd::internal::REQUEST_BYTES_DEFAULT;
-use catena_proto::internal::VERSION_MARGIN;
+use catena_etcd::REQUEST_BYTES_DEFAULT;
 use catena_proto::level::Level;
-use catena_proto::limits::VERSION_FLOOR_MAX;
+use catena_proto::limits::{VERSION_FLOOR_MAX, VERSION_MARGIN};
 use catena_proto::wire::NodeStatusResponse;
 use catena_security::AuthMode;
 use futures::{StreamExt, stream};

@@ -14,20 +14,19 @@ use bytes::Bytes;
 use catena_client::admin::restore::raise_versions_in;
 use catena_client::{Client, Options, Seq};
 use catena_daemon::clock::wall_ms;
-use catena_etcd::internal::import::{
+use catena_etcd::import::{
     Import, ImportError, Imported, LastStep, Progress, Source, Stage, Target,
 };
-use catena_proto::internal::VERSION_MARGIN;
+use catena_proto::limits::VERSION_MARGIN;
 
 pub(super) use self::args::Args;
 use self::report::ProgressDisplay;
 use self::users::{NewUsers, read_passwords};
 use super::admin::version_floor::VersionFloor;
 use super::data::room::{EvictionArgs, Room};
-use crate::cli::Global;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
+use crate::cli::{Global, cluster};
 
 const NAME: &str = "import-etcd";
 /// The longest wait for the listeners to load their index.

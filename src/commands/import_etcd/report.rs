@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use catena_etcd::internal::import::{Imported, LaterWrite, LaterWrites, Progress, Size};
+use catena_etcd::import::{Imported, LaterWrite, LaterWrites, Progress, Size};
 use indicatif::{ProgressBar, ProgressFinish};
 use serde_json::json;
 

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use catena_client::internal::change_account;
-use catena_client::{Masters, SecurityFailure};
-use catena_etcd::internal::import::{ImportError, Source, SourceUsers, UserPlan};
-use catena_proto::internal::accounts::{AccountChange, EtcdChange, EtcdUsers};
-use catena_security::internal::PASSWORD_BYTES_MAX;
+use catena_client::{Masters, SecurityFailure, change_account};
+use catena_etcd::import::{ImportError, Source, SourceUsers, UserPlan};
+use catena_proto::access::{AccountChange, EtcdChange, EtcdUsers};
+use catena_security::PASSWORD_BYTES_MAX;
 
 use super::args::{Args, Users};
 use super::{NAME, failure};

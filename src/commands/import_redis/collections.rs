@@ -4,7 +4,7 @@
 //! not cover consumer groups, ends with its connection and may be forbidden; in those cases a second
 //! pass must find the same contents.
 
-use catena_resp::internal::{Import, Part};
+use catena_resp::{Import, Part};
 use redis::{Pipeline, Value};
 
 use super::connection::malformed;

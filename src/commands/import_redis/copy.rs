@@ -4,10 +4,12 @@ use std::time::{Duration, Instant};
 
 use catena_client::Error;
 use catena_proto::limits::KEY_BYTES_MAX;
-use catena_resp::internal::{ImportError, Importer, Part};
+use catena_resp::{ImportError, Importer, Part};
 use futures::future::join_all;
 
-use super::collections::{self, Size};
+use super::collections::{
+    Size, {self},
+};
 use super::connection::malformed;
 use super::pages::Kind;
 use super::report::Report;

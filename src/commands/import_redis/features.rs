@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use catena_resp::internal::has_command;
+use catena_resp::has_command;
 use redis::Value;
 
 use super::info::Info;

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 use catena_client::Options;
 use catena_input::{limits, text};
-use catena_resp::internal::{Importer, database_prefix};
+use catena_resp::{Importer, database_prefix};
 
 use self::address::Address;
 use self::connection::REPLIES_BYTES_MAX;

@@ -4,7 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
-use catena_resp::internal::{Part, PartKind};
+use catena_resp::{Part, PartKind};
 use redis::{Cmd, Value, cmd};
 
 /// The type of a collection.

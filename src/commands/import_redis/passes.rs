@@ -1,7 +1,7 @@
 //! The passes over all keys: one that checks them, and one that copies them. Each ends with the same
 //! decision whether the copy is complete.
 
-use catena_resp::internal::{Importer, database_prefix};
+use catena_resp::{Importer, database_prefix};
 
 use super::copy::{Chunk, Copier, CopyError};
 use super::report::Report;

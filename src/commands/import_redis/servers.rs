@@ -3,7 +3,7 @@
 //! `SCAN` returns every key that a server holds from its first page to its last. So a copy can lack
 //! only keys that were evicted, added or moved to another server meanwhile, and each leaves a trace.
 
-use catena_resp::internal::database_prefix;
+use catena_resp::database_prefix;
 
 use super::address::Address;
 use super::connection::malformed;

@@ -1,13 +1,12 @@
 //! The commands that read keys from Redis. None of them changes the server, so each can be
 //! repeated on a new connection.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use catena_proto::limits::{TTL_MAX, VALUE_BYTES_MAX};
-use catena_resp::internal::{Part, PartKind};
+use catena_resp::{Part, PartKind};
 use redis::{Pipeline, Value};
 use rustls::ClientConfig;
 

@@ -9,8 +9,9 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::internal::{floor, merge, recovery, stamp, transaction, turn};
-use catena_jepsen::model::{self, Limits, Report, split};
+use catena_jepsen::model::{
+    Limits, Report, floor, merge, recovery, split, stamp, transaction, turn, {self},
+};
 
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use catena_etcd::internal::{
+use catena_etcd::{
     REQUEST_BYTES_DEFAULT, REQUEST_BYTES_MAX, REVISION_KEYS_MAX, TXN_OPS_DEFAULT, Version,
     parse_namespace,
 };
 use catena_input::{address, quantity};
-use catena_proto::internal::accounts::ETCD_NAMESPACE_DEFAULT;
+use catena_proto::access::ETCD_NAMESPACE_DEFAULT;
 
 use super::process::{key, listen_key};
 use crate::cli::exit::Failure;

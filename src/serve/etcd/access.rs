@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_etcd::internal::{self as etcd, Account, AccountCheck, Authenticator, Need};
+use catena_etcd::{
+    Account, AccountCheck, Authenticator, Need, {self as etcd},
+};
 use catena_proto::access::{Action, Identity};
 use catena_proto::errors::Refusal;
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::range::KeyRange;
-use catena_security::internal::check_writes_within;
-use catena_security::{AuthMode, Caller, Security, TlsMode};
-use catena_transport::internal::Credentials;
+use catena_security::{AuthMode, Caller, Security, TlsMode, check_writes_within};
+use catena_transport::Credentials;
 
 use super::accounts::Changer;
 use crate::serve::user_rates::UserRates;

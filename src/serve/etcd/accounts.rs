@@ -2,12 +2,11 @@
 
 use std::sync::{Arc, OnceLock};
 
-use catena_chainnode::internal::{Relay, RelayError};
-use catena_etcd::internal::{AccountChanger, ChangeError};
-use catena_proto::access::Identity;
+use catena_chainnode::{Relay, RelayError};
+use catena_etcd::{AccountChanger, ChangeError};
+use catena_proto::access::{AccountChange, Identity, Password};
 use catena_proto::errors::Refusal;
-use catena_proto::internal::accounts::{AccountChange, Password};
-use catena_security::internal::hash_password;
+use catena_security::hash_password;
 use futures::future::BoxFuture;
 
 /// The way to the masters, which is set once the node has started.

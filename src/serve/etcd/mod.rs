@@ -7,18 +7,19 @@ mod accounts;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use catena_chainnode::internal::{EtcdHandle, MetricsPage, scale_to_memory};
 use catena_chainnode::runtime::{LocalPipes, RunningNode, TESTING, default_memory_budget};
+use catena_chainnode::{EtcdHandle, MetricsPage, scale_to_memory};
 use catena_daemon::essential;
-use catena_etcd::internal::{
+use catena_etcd::{
     CONNECTION_WINDOW_BYTES, Config, Connect, LevelSource, Recorder, STREAM_WINDOW_BYTES, Server,
 };
 use catena_proto::access::Identity;
 use catena_proto::level::Level;
 use catena_proto::wire::RecordedOperation;
 use catena_security::{Security, TlsMode};
-use catena_transport::internal::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
-use catena_transport::open_files_max;
+use catena_transport::{
+    Credentials, EtcdLimits, EtcdService, PortState, open_files_max, serve_etcd,
+};
 use futures::future::BoxFuture;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};

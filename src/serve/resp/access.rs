@@ -7,8 +7,7 @@ use catena_proto::access::{Action, Identity, Rights};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::KeyRange;
 use catena_resp::{Access, Denied, Store};
-use catena_security::internal::exchange_password;
-use catena_security::{AuthMode, Security};
+use catena_security::{AuthMode, Security, exchange_password};
 use catena_transport::Login;
 use futures::future::BoxFuture;
 

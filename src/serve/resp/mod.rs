@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_chainnode::internal::scale_to_memory;
 use catena_chainnode::runtime::{ProbeHandler, RunningNode};
+use catena_chainnode::scale_to_memory;
 use catena_daemon::essential;
-use catena_etcd::internal::LevelSource;
+use catena_etcd::LevelSource;
 use catena_platform::process::Process;
-use catena_resp::internal::{Node, server_of, set_database_quotas, set_level_source, watch_peers};
-use catena_resp::{Access, OpenAccess, Server};
+use catena_resp::{
+    Access, Node, OpenAccess, Server, server_of, set_database_quotas, set_level_source, watch_peers,
+};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
 use futures::future::BoxFuture;

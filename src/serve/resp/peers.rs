@@ -6,7 +6,7 @@ use std::sync::Arc;
 use catena_chainnode::runtime::{ProbeHandler, Prober};
 use catena_proto::ids::NodeId;
 use catena_proto::wire::{RespAddress, SentinelProbe, SentinelReport};
-use catena_resp::internal::{Address, Peers, Report, on_probe};
+use catena_resp::{Address, Peers, Report, on_probe};
 use futures::future::BoxFuture;
 
 use super::Service;

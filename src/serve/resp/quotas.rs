@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_chainnode::internal::{QuotaChanger, RelayError};
 use catena_chainnode::runtime::RunningNode;
-use catena_proto::internal::node_quotas::{NodeQuotas, PrefixStatus};
-use catena_proto::internal::quota::QuotaChange;
+use catena_chainnode::{QuotaChanger, RelayError};
 use catena_proto::limits::BATCH_OPS_MAX;
-use catena_resp::internal::{DatabaseQuotas, on_evicted};
-use catena_resp::{Denied, Server};
+use catena_proto::node_quotas::{NodeQuotas, PrefixStatus};
+use catena_proto::quota::QuotaChange;
+use catena_resp::{DatabaseQuotas, Denied, Server, on_evicted};
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::broadcast::Receiver;

@@ -3,13 +3,15 @@
 
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId};
-use catena_proto::internal::reachability::{RELAYED, add_unreachable};
 use catena_proto::level::ProtocolRange;
+use catena_proto::reachability::{RELAYED, add_unreachable};
 use catena_proto::redirect;
 use catena_proto::report::{NodeFrame, NodeOpen};
 use catena_proto::wire::control_client::ControlClient;
 use catena_proto::wire::relay_client::RelayClient;
-use catena_proto::wire::{self, MasterFrame, ProbeOutcome};
+use catena_proto::wire::{
+    MasterFrame, ProbeOutcome, {self},
+};
 use catena_testkit::wait_until;
 use futures::{StreamExt, stream};
 use tonic::transport::Channel;

@@ -3,8 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use catena_client::internal::{Claim, Contender};
-use catena_client::{Client, Error, ScanRange};
+use catena_client::{Claim, Client, Contender, Error, ScanRange};
 use catena_testkit::{WAIT_TIMEOUT, eventually, wait_until};
 use futures::{StreamExt, TryStreamExt};
 use rustix::process::Signal;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use catena_client::internal::{Reserve, use_reserve};
-use catena_client::{Batch, Client, Error};
+use catena_client::{Batch, Client, Error, Reserve, use_reserve};
 use catena_testkit::eventually;
 
 use crate::harness::Cluster;

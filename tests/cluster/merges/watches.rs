@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catena_client::plan::watch::parse_token;
 use catena_client::{Cause, Client, LockLoss, Watch, WatchRange};
-use catena_proto::internal::seams::ENDED;
+use catena_proto::seams::ENDED;
 use catena_proto::wire;
 use catena_testkit::{soon, wait_until};
 

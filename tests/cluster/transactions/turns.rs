@@ -9,8 +9,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Client, Error, Options, ScanRange, Transaction, internal};
-use catena_proto::internal::turn::HOLD_MAX;
+use catena_client::{Batch, Client, Error, Options, ScanRange, Transaction, no_wait};
+use catena_proto::turn::HOLD_MAX;
 use catena_proto::wire;
 use catena_proto::wire::turns_client::TurnsClient;
 use catena_testkit::{WAIT_TIMEOUT, eventually, eventually_some, soon};
@@ -125,7 +125,7 @@ fn unary_writes_behind_a_long_turn_leave_room_for_other_keys() {
             });
         }
         let healthy = async {
-            let probe = internal::no_wait(Batch::new().put("m/held", "x"));
+            let probe = no_wait(Batch::new().put("m/held", "x"));
             client.batch(probe).await.expect_err("the turn is stuck");
             client.put("m/free", large.clone()).await.unwrap();
             let batch = Batch::new().read("a/free").put("a/free", "x");

@@ -1,10 +1,10 @@
 //! Random requests, with etcd's revisions.
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::compare::TargetUnion;
-use catena_etcd::internal::wire::range_request::SortOrder;
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::compare::TargetUnion;
+use catena_etcd::wire::range_request::SortOrder;
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest,
 };

@@ -12,7 +12,7 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::{
     CompactionRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     RangeRequest, ResponseHeader,
 };

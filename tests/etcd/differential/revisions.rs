@@ -1,9 +1,9 @@
 //! The map between etcd's revisions and Catena's, which rise with gaps.
 
-use catena_etcd::internal::wire::compare::TargetUnion;
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::response_op::Response;
-use catena_etcd::internal::wire::{KeyValue, RangeRequest, ResponseHeader, ResponseOp, TxnRequest};
+use catena_etcd::wire::compare::TargetUnion;
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::response_op::Response;
+use catena_etcd::wire::{KeyValue, RangeRequest, ResponseHeader, ResponseOp, TxnRequest};
 
 /// Catena's revision for each of etcd's, from 0 on.
 pub(super) struct Revisions(Vec<i64>);

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use catena_etcd::internal::wire::event::EventType;
-use catena_etcd::internal::wire::watch_request::RequestUnion;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::event::EventType;
+use catena_etcd::wire::watch_request::RequestUnion;
+use catena_etcd::wire::{
     Event, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchResponse,
 };
 

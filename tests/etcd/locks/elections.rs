@@ -2,8 +2,8 @@
 
 use std::io::{BufRead, BufReader, Write};
 
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{LeaderKey, LeaseRevokeRequest, ProclaimRequest, ResignRequest};
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{LeaderKey, LeaseRevokeRequest, ProclaimRequest, ResignRequest};
 use serde_json::Value;
 use tonic::Code;
 

@@ -5,8 +5,8 @@ mod faults;
 mod queues;
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::election_client::ElectionClient;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::election_client::ElectionClient;
+use catena_etcd::wire::{
     CampaignRequest, LeaderRequest, LeaderResponse, LockRequest, UnlockRequest,
 };
 use catena_testkit::{eventually, soon};

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use catena_etcd::internal::wire::LeaseRevokeRequest;
+use catena_etcd::wire::LeaseRevokeRequest;
 use catena_testkit::{eventually, http};
 use futures::future::join_all;
 use tonic::Code;

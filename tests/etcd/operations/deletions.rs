@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use catena_etcd::internal::wire::compare::{CompareResult, CompareTarget};
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::compare::{CompareResult, CompareTarget};
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{
     Compare, DeleteRangeRequest, Event, KeyValue, LeaseRevokeRequest, PutRequest, TxnRequest,
     WatchCreateRequest,
 };

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Batch, Client, Expect, Options};
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{
     AlarmRequest, AlarmType, LeaseRevokeRequest, ResignRequest, StatusRequest, WatchCreateRequest,
 };
 use catena_proto::rng::Rng;

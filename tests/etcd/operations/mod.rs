@@ -13,7 +13,7 @@ mod upgrades;
 mod writes;
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::KeyValue;
+use catena_etcd::wire::KeyValue;
 
 use crate::etcd::port::{Port, revision, revision_of};
 use crate::etcd::requests::{delete, get, grant, put_leased, time_to_live, watch};

@@ -1,6 +1,6 @@
 //! The bounds of a namespace, and other clients within them.
 
-use catena_etcd::internal::wire::MemberListRequest;
+use catena_etcd::wire::MemberListRequest;
 use tonic::Code;
 
 use super::{Seen, assert_writable, restart_with};

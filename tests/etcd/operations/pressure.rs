@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use catena_etcd::internal::wire::AlarmRequest;
-use catena_etcd::internal::wire::request_op::Request;
+use catena_etcd::wire::AlarmRequest;
+use catena_etcd::wire::request_op::Request;
 use catena_testkit::{eventually, http, require, wait_until};
 use futures::future::join_all;
 use tonic::Code;

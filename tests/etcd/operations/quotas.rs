@@ -1,6 +1,6 @@
 //! A namespace that is over its quota.
 
-use catena_etcd::internal::wire::{LeaseRevokeRequest, StatusRequest};
+use catena_etcd::wire::{LeaseRevokeRequest, StatusRequest};
 use tonic::Code;
 
 use super::disk::{NO_SPACE, assert_alarm, connect};

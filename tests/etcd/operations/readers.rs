@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use catena_etcd::internal::wire::RangeRequest;
-use catena_etcd::internal::wire::range_request::{SortOrder, SortTarget};
+use catena_etcd::wire::RangeRequest;
+use catena_etcd::wire::range_request::{SortOrder, SortTarget};
 use catena_testkit::wait_until;
 use serde_json::{Value, json};
 

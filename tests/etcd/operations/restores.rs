@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use catena_daemon::clock::wall_ms;
-use catena_etcd::internal::wire::request_op::Request;
-use catena_proto::internal::RESTORE_KEY;
+use catena_etcd::wire::request_op::Request;
+use catena_proto::listener_rows::RESTORE_KEY;
 use catena_testkit::{eventually, eventually_some, require, wait_until};
 
 use super::{DEFER, LEASE, Seen, TTL, assert_lease_lives, assert_writable, rows};

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{LeaseRevokeRequest, MemberListRequest, WatchCreateRequest};
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{LeaseRevokeRequest, MemberListRequest, WatchCreateRequest};
 use catena_testkit::{eventually, eventually_some};
 use tonic::Code;
 

@@ -3,10 +3,9 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use catena_etcd::internal::wire::LeaseKeepAliveRequest;
-use catena_etcd::internal::wire::lease_client::LeaseClient;
-use catena_etcd::internal::wire::request_op::Request;
-use catena_etcd::internal::wire::{LeaseRevokeRequest, PutRequest};
+use catena_etcd::wire::lease_client::LeaseClient;
+use catena_etcd::wire::request_op::Request;
+use catena_etcd::wire::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest};
 use futures::future::join_all;
 use tonic::Code;
 

@@ -14,7 +14,9 @@
     reason = "runtime: reads and syncs the engine's files"
 )]
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
@@ -22,10 +24,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use catena_table::internal::Lookup;
+use catena_table::Lookup;
 use lsm_tree::config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy};
-use lsm_tree::{AbstractTree, AnyIngestion, AnyTree, Cache, Config, Guard, IterGuardImpl};
-use lsm_tree::{SeqNo, SequenceNumberCounter, Slice};
+use lsm_tree::{
+    AbstractTree, AnyIngestion, AnyTree, Cache, Config, Guard, IterGuardImpl, SeqNo,
+    SequenceNumberCounter, Slice,
+};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -4,7 +4,9 @@
 use std::cmp::Ordering;
 use std::io;
 
-use catena_table::internal::{self as table, Value};
+use catena_table::{
+    Value, {self as table},
+};
 
 use super::error::Error;
 use super::keys::{KeySpan, SAMPLE};

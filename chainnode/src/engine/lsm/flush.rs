@@ -1,6 +1,6 @@
 //! Flush: writes sorted changes, and their updates to the byte sample, as a new run.
 
-use catena_table::internal::Value;
+use catena_table::Value;
 
 use super::super::memtable::Memtable;
 use super::super::prefetch::prefetch;

@@ -1,7 +1,7 @@
 //! Ingestion: a flush that also writes packed rows, which have never been in the memtable.
 
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_table::internal::Packed;
+use catena_proto::packed_rows::PackedRows;
+use catena_table::Packed;
 
 use super::error::Error;
 use super::flush::{Entry, RunWriter, entries_of};

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use catena_table::internal::Part;
+use catena_table::Part;
 
 use super::super::EngineOptions;
 use super::sstable::TableDir;

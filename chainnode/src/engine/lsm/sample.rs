@@ -8,12 +8,14 @@ use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
 
 use bytes::Bytes;
-use catena_table::internal::Value;
+use catena_table::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cursor::Merge;
 use super::error::Error;
-use super::keys::{self, KeySpan, SAMPLE};
+use super::keys::{
+    KeySpan, SAMPLE, {self},
+};
 use super::sstable::entry_bytes;
 use super::version::Version;
 

@@ -6,14 +6,16 @@ use std::sync::atomic;
 
 use bytes::{Bytes, BytesMut};
 use catena_proto::config::key_after;
-use catena_table::internal::Value;
+use catena_table::Value;
 
 use super::super::EngineError;
 use super::super::store::{Reads, Space, Span, Survey, Visit, VisitStored};
 use super::cursor::{Merge, TableCursor};
 use super::error::Error;
 use super::gaps::GAP_TOMBSTONES_MIN;
-use super::keys::{self, KeySpan};
+use super::keys::{
+    KeySpan, {self},
+};
 use super::state::{State, Storage};
 use crate::engine::memtable::{Entry, Within};
 

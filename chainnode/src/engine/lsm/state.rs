@@ -7,7 +7,9 @@
     reason = "runtime: locks the engine's directory and reads the size of its file system"
 )]
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{
+    File, TryLockError, {self},
+};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,18 +18,22 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use catena_proto::config::key_after;
-use catena_table::internal::Value;
+use catena_table::Value;
 use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
 use super::super::store::{ChangeList, Space, Span};
 use super::compaction::deferral::Deferral;
-use super::compaction::policy::{self, DiskSize};
+use super::compaction::policy::{
+    DiskSize, {self},
+};
 use super::cursor::Merge;
 use super::error::Error;
 use super::flush::{Entry, RunWriter, entries_of};
 use super::gaps::Gaps;
-use super::keys::{self, KeySpan};
+use super::keys::{
+    KeySpan, {self},
+};
 use super::manifest::{LostTables, Manifest};
 use super::residency::Residency;
 use super::sample::ByteSample;

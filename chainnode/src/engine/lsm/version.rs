@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_table::internal::{HashedKey, Lookup};
+use catena_table::{HashedKey, Lookup};
 use foldhash::fast::FixedState;
 
 use super::error::Error;

@@ -5,12 +5,14 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::MergeRecord;
+use catena_proto::merge::MergeRecord;
 
 use super::handover::Handover;
 use super::shifts::Shifts;
 use super::{StoreEngine, put_progress, walk_prefix};
-use crate::engine::meta::{self, MetaKey};
+use crate::engine::meta::{
+    MetaKey, {self},
+};
 use crate::engine::store::{ChangeList, Store};
 use crate::engine::{EngineError, Progress, SessionRowChange, View};
 

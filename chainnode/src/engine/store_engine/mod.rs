@@ -23,28 +23,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::internal::merge::MergeRecord;
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_proto::internal::salvage::Salvage;
 use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
+use catena_proto::merge::MergeRecord;
+use catena_proto::packed_rows::PackedRows;
+use catena_proto::salvage::Salvage;
 use parking_lot::{Mutex, RwLock};
 
 pub(crate) use self::checkpoint::read_checkpoint;
 use self::handover::Handover;
 use self::shifts::Shifts;
 use self::view::StoreView;
-use super::blocking::{self, WriterLock};
-use super::meta::{self, MetaKey};
+use super::blocking::{
+    WriterLock, {self},
+};
+use super::meta::{
+    MetaKey, {self},
+};
 use super::range_set::RangeSet;
 use super::row_cache::RowCache;
-use super::rows;
 use super::store::{ChangeList, Reads, Space, Store, span_of};
 use super::{
-    Batch, Engine, EngineError, ExpirySearch, ExpirySearchResult, PageLimit, Progress,
-    RepairOutcome, RowChange, RowRepair, SessionRowChange,
+    Batch, CompactionProgress, DiskUsage, Engine, EngineError, EngineStats, ExpirySearch,
+    ExpirySearchResult, PageLimit, PrefixSizes, Progress, RepairOutcome, RowChange, RowRepair,
+    SessionRowChange, StoredRow, View, rows,
 };
-use super::{CompactionProgress, DiskUsage, EngineStats, PrefixSizes, StoredRow, View};
 
 /// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;

@@ -87,7 +87,7 @@ fn read_step(snapshot: &impl Reads, step: &Step, read: &mut StepRows) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use catena_proto::internal::quota::Policy;
+    use catena_proto::quota::Policy;
 
     use super::*;
     use crate::engine::store_engine::transfer::tests::{

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use catena_proto::config::{KeyRange, key_after};
-use catena_proto::internal::salvage::{DAMAGED_RANGES_MAX, Salvage};
+use catena_proto::salvage::{DAMAGED_RANGES_MAX, Salvage};
 
 use super::span_of;
 use super::view::StoreView;

@@ -35,7 +35,7 @@ pub(super) struct Shift {
 impl Shift {
     const NONE: Self = Self { ms: 0, floor: 1 };
 
-    /// Returns the shift of [`catena_proto::internal::merge::MergeRecord::deadline_after`].
+    /// Returns the shift of [`catena_proto::merge::MergeRecord::deadline_after`].
     pub(super) const fn by(ms: i64) -> Self {
         Self { ms, ..Self::NONE }
     }

@@ -8,17 +8,21 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_proto::internal::salvage::Salvage;
-use catena_proto::internal::transaction::{LogPosition, OpenRecord};
+use catena_proto::packed_rows::PackedRows;
+use catena_proto::salvage::Salvage;
+use catena_proto::transaction::{LogPosition, OpenRecord};
 
 use super::shifts::Shifts;
 use super::{span_of, walk_prefix};
-use crate::engine::meta::{self, MetaKey};
+use crate::engine::meta::{
+    MetaKey, {self},
+};
 use crate::engine::range_set::RangeSet;
 use crate::engine::store::{Reads, Space};
-use crate::engine::{EngineError, Page, PageLimit, PageStep, Progress, RowDigests};
-use crate::engine::{StoredRow, StoredSession, View, blocking, rows};
+use crate::engine::{
+    EngineError, Page, PageLimit, PageStep, Progress, RowDigests, StoredRow, StoredSession, View,
+    blocking, rows,
+};
 
 /// The stored size of the values at which a page of keys ends, since their blocks must be read.
 const SKIPPED_BYTES_MAX: usize = 8 << 20;

@@ -1,6 +1,6 @@
 //! Writes that exceed the share of a head.
 
-use catena_proto::internal::quota::Policy;
+use catena_proto::quota::Policy;
 
 use super::MIB;
 use super::model::{KEYS, Model, NODES, TICKS_PER_S, key};

@@ -4,9 +4,9 @@ mod large_writes;
 mod model;
 
 use catena_proto::ids::NodeId;
-use catena_proto::internal::quota::Policy;
-use catena_proto::internal::turn::Reserve;
+use catena_proto::quota::Policy;
 use catena_proto::time::Mono;
+use catena_proto::turn::Reserve;
 
 use self::model::{KEYS, Model, NODES, TICKS_PER_S, key};
 use super::messages::{RateReport, Report, Resource};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::quota::Policy;
-use catena_proto::internal::turn::Reserve;
+use catena_proto::quota::Policy;
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, NewValue};
 use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
+use catena_proto::turn::Reserve;
 
 use crate::quota::messages::{Part, Report, Summary};
 use crate::quota::sampling::{Hashing, Reading, Unit, Weights, hash_of};

@@ -5,8 +5,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, KeyRange, Member};
+use catena_proto::floor::Floor;
 use catena_proto::ids::{ConfigVersion, DiskId, Epoch, Generation, NodeId, Seq, ShardId};
-use catena_proto::internal::floor::Floor;
 use catena_proto::limits;
 
 use crate::replica::PastMerge;

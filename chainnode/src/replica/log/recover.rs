@@ -2,8 +2,8 @@
 //! match. Also holds the operations that append to, truncate and reset the log.
 
 use catena_proto::config::Role;
+use catena_proto::floor::Floor;
 use catena_proto::ids::{Origin, Seq};
-use catena_proto::internal::floor::Floor;
 use catena_proto::level::Level;
 use catena_proto::message::OriginSpan;
 use catena_proto::record::{Group, ORIGIN_NONE};
@@ -13,7 +13,9 @@ use super::clock::LogClock;
 use super::meta_writes::MetaWrites;
 use super::overlay::Overlay;
 use super::positions::Positions;
-use super::window::{self as log, LogWindow, Origins};
+use super::window::{
+    LogWindow, Origins, {self as log},
+};
 use crate::quota::Allowances;
 use crate::replica::epoch::announcements::Announcements;
 use crate::replica::epoch::deletion_state::Deletion;

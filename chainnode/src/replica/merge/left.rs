@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::internal::merge::{MergePlan, MergeRecord};
 use catena_proto::level::Level;
+use catena_proto::merge::{MergePlan, MergeRecord};
 use catena_proto::message::Body;
 use catena_proto::record::Group;
 

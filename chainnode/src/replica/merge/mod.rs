@@ -20,7 +20,7 @@ mod tests;
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
-use catena_proto::internal::merge::{MergePlan, SealPosition};
+use catena_proto::merge::{MergePlan, SealPosition};
 
 use self::left::Left;
 use self::right::Right;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, Seq, ShardId};
-use catena_proto::internal::merge::{MergePlan, SealPosition};
 use catena_proto::level::Level;
+use catena_proto::merge::{MergePlan, SealPosition};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 

@@ -11,11 +11,11 @@
 use catena_proto::access::SessionOwner;
 use catena_proto::batch::Change;
 use catena_proto::ids::SessionId;
-use catena_proto::internal::turn::GrantRequest;
 use catena_proto::level::Level;
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::record::SessionChange;
 use catena_proto::restore::RestoredRow;
+use catena_proto::turn::GrantRequest;
 
 use crate::replica::writer::Writer;
 use crate::replica::{Mutant, PrereadRows, Refusal, ReplyTo, Request};

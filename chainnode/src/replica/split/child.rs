@@ -6,12 +6,12 @@
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
+use catena_proto::floor::Floor;
 use catena_proto::ids::{Epoch, LogTime, NodeId, Origin, Seq, SessionId};
-use catena_proto::internal::floor::Floor;
-use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::level::Level;
 use catena_proto::message::{Body, SessionState};
 use catena_proto::time::Mono;
+use catena_proto::transaction::OpenRecord;
 
 use crate::replica::expiry::Expiry;
 use crate::replica::log::clock::LogClock;

@@ -8,8 +8,8 @@
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::floor::Floor;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::floor::Floor;
 use catena_proto::level::Level;
 use catena_proto::message::Body;
 use catena_proto::time::Mono;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::level::Level;

@@ -4,11 +4,11 @@
 use catena_proto::batch::ChangeOp;
 use catena_proto::config::Role;
 use catena_proto::ids::NodeId;
-use catena_proto::internal::transaction::{TransactionBody, TransactionMessage, Vote};
-use catena_proto::internal::turn::{GrantRequest, Token};
 use catena_proto::level::Level;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{TransactionBody, TransactionMessage, Vote};
+use catena_proto::turn::{GrantRequest, Token};
 
 use super::Transactions;
 use super::coordinator::attempt::Attempt;

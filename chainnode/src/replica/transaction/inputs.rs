@@ -1,7 +1,7 @@
 //! A replica's inputs and timer for transactions, and the end of a head's tenure (rule T2).
 
-use catena_proto::internal::transaction::{TransactionBody, Vote};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{TransactionBody, Vote};
 
 use super::io::{Sender, TransactionInput};
 use super::queue::waiting;

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::transaction::{PreparePart, TransactionBody, TransactionMessage, Vote};
 use catena_proto::message::StateRow;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{PreparePart, TransactionBody, TransactionMessage, Vote};
 
 use super::coordinator::parts::{Divide, DivideError, Part};
 use super::queue::Rank;
@@ -140,7 +140,7 @@ impl Rows {
 impl RowRead {
     /// Returns true if the read is too long for an async worker, even from memory.
     pub(crate) fn is_long(&self) -> bool {
-        let batch = catena_proto::internal::transaction::batch_of(&self.command);
+        let batch = catena_proto::transaction::batch_of(&self.command);
         let is_large =
             batch.is_some_and(|batch| batch.count() > catena_proto::limits::BATCH_OPS_MAX);
         is_large || !self.ranges.is_empty()

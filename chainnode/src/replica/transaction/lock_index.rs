@@ -8,9 +8,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use catena_proto::batch::Batch;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::transaction::{LockMode, LockSet};
-use catena_proto::internal::turn::GrantRequest;
 use catena_proto::op::Command;
+use catena_proto::transaction::{LockMode, LockSet};
+use catena_proto::turn::GrantRequest;
 
 /// The locks of several owners.
 #[derive(Clone, Debug)]

@@ -34,8 +34,8 @@ mod tests;
 use std::time::Duration;
 
 use catena_proto::ids::{Epoch, Origin, Seq};
-use catena_proto::internal::transaction::{OpenRecord, Transaction, TransactionPayload};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{OpenRecord, Transaction, TransactionPayload};
 
 use self::coordinator::Coordinator;
 use self::coordinator::resolutions::Resolutions;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::{TransactionBody, Vote};
+use catena_proto::transaction::{TransactionBody, Vote};
 
 use super::io::TransactionOutput;
 use crate::replica::Outputs;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::transaction::{LockMode, Prepare};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{LockMode, Prepare};
 
 use super::Transactions;
 use crate::quota::Allowances;

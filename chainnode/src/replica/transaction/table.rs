@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::transaction::{
+use catena_proto::transaction::{
     AttemptId, Decision, OPEN_BYTES_MAX, OPEN_RECORDS_MAX, OpenRecord, Prepare, TransactionPayload,
     TransactionRecord,
 };

@@ -1,9 +1,9 @@
 //! The log of a head, as the participant and the home of a transaction append to it.
 
 use catena_proto::ids::{Epoch, Seq};
-use catena_proto::internal::transaction::{LogPosition, TransactionPayload, TransactionRecord};
 use catena_proto::op::Outcome;
 use catena_proto::record::{Effects, Record, SessionChange};
+use catena_proto::transaction::{LogPosition, TransactionPayload, TransactionRecord};
 
 use super::table::Table;
 use super::tenure::Tenure;

@@ -1,9 +1,9 @@
 //! The one way in which a head adds a record to the batch of a step.
 
 use catena_proto::ids::{LogTime, Seq, SessionId};
-use catena_proto::internal::transaction::TransactionPayload;
 use catena_proto::op::Outcome;
 use catena_proto::record::{Record, SessionChange};
+use catena_proto::transaction::TransactionPayload;
 
 use super::record_batch::{RecordBatch, session_record};
 use super::stamps::Stamps;

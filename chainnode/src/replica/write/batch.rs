@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits;
+use catena_proto::limits::batch_overhead_bytes;
 use catena_proto::op::{Found, Outcome, Row};
 use catena_proto::record::{Effect, Effects, NewValue};
 

@@ -3,8 +3,10 @@
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
+use catena_proto::counter::{
+    DIGITS_MAX, {self},
+};
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::counter::{self, DIGITS_MAX};
 use catena_proto::limits;
 use catena_proto::op::{Expect, Outcome, Row, WriteOp};
 use catena_proto::record::{AppendDelta, NewValue};

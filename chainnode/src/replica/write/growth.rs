@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp};
-use catena_proto::internal::counter::DIGITS_MAX;
-use catena_proto::internal::transaction::{Transaction, batch_of};
+use catena_proto::counter::DIGITS_MAX;
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::transaction::{Transaction, batch_of};
 
 use super::batch::first_failed;
 use super::decide::{CurrentRow, condition_holds};

@@ -4,13 +4,13 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Origin, Seq};
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::withdrawal::is_withdrawal;
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::record::{Effect, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
+use catena_proto::transaction::Transaction;
+use catena_proto::withdrawal::is_withdrawal;
 
 use super::appender::Appender;
 use super::batch::{RecordContext, decide_batch, remove_kept_ttls};

@@ -8,15 +8,15 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use catena_composite::internal::may_be_header;
+use catena_composite::may_be_header;
 use catena_proto::batch::{Change, ChangeOp};
+use catena_proto::counter::DIGITS_MAX;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::counter::DIGITS_MAX;
-use catena_proto::internal::transaction::{Transaction, batch_of};
-use catena_proto::internal::turn::ROW_BYTES_MAX;
 use catena_proto::limits;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::transaction::{Transaction, batch_of};
+use catena_proto::turn::ROW_BYTES_MAX;
 
 use super::decide::ValueRef;
 use crate::replica::Refusal;

@@ -1,10 +1,10 @@
 //! The records that a head creates in one step, packed into the groups that it logs and forwards.
 
 use catena_proto::ids::{LogTime, Origin, Seq};
-use catena_proto::internal::transaction::TransactionPayload;
 use catena_proto::limits;
 use catena_proto::op::Outcome;
 use catena_proto::record::{Effects, Group, GroupBuilder, Record, SessionChange};
+use catena_proto::transaction::TransactionPayload;
 
 /// The records that the head creates in one step.
 pub(in crate::replica) struct RecordBatch {

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::errors::{self, Reason};
+use catena_proto::errors::{
+    Reason, {self},
+};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::refusal_marks::over_quota;
 use catena_proto::range::printable;
+use catena_proto::refusal_marks::over_quota;
 
 /// The retry delay suggested to a client after an overload: a few group commits.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -145,7 +147,7 @@ pub enum Refusal {
     /// A member cannot log any record until it has trimmed its log. The request was not executed.
     #[error(
         "the disk of node {node} is full and {}: retry, and free space on it if this persists",
-        catena_proto::internal::refusal_marks::LOG_FULL
+        catena_proto::refusal_marks::LOG_FULL
     )]
     LogFull {
         /// The member that is out of disk space.
@@ -219,7 +221,7 @@ pub enum Refusal {
     #[error(
         "the batch has keys in too many shards: divide it into several, or finish the upgrade if \
          the protocol level is below 5, which allows only {}",
-        catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX
+        catena_proto::transaction::SHARDS_AT_LEVEL_4_MAX
     )]
     TooManyShards,
     /// The locks and effects of a transaction in one shard exceed a record. The request was not

@@ -4,7 +4,7 @@
 //! so the node cannot refuse that write at admission, as it does other writes of such rows.
 
 use bytes::Bytes;
-use catena_composite::internal::{DATABASE_ROWS, Seal};
+use catena_composite::{DATABASE_ROWS, Seal};
 use catena_proto::record::NewValue;
 
 use super::decide::{CurrentRow, ValueRef};

@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{Reserve, is_stamp};
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::{Reserve, is_stamp};
 
 use super::batch::first_failed;
 use super::growth::{KnownRows, Proposal, Sizes};
@@ -192,8 +192,8 @@ mod tests {
     use std::time::Duration;
 
     use catena_proto::ids::Seq;
-    use catena_proto::internal::markers;
-    use catena_proto::internal::turn::stamp_from;
+    use catena_proto::markers;
+    use catena_proto::turn::stamp_from;
 
     use super::super::decide::{CurrentRow, ValueRef};
     use super::super::stamps::Stamps;

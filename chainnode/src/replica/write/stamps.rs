@@ -9,10 +9,10 @@ use std::hash::BuildHasher;
 
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::ids::Seq;
-use catena_proto::internal::turn::stamp_from;
 use catena_proto::limits::LARGE_BATCH_OPS_MAX;
 use catena_proto::op::Expect;
 use catena_proto::rng::mix;
+use catena_proto::turn::stamp_from;
 use foldhash::quality::FixedState;
 
 use crate::replica::mutant::{ActiveMutant, Mutant};

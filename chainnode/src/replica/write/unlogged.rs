@@ -5,8 +5,8 @@
 //! for a snapshot of several keys, or an exact TTL. The head then uses its lease as that proof.
 
 use bytes::Bytes;
-use catena_proto::internal::transaction::batch_of;
-use catena_proto::internal::withdrawal::is_withdrawal;
+use catena_proto::transaction::batch_of;
+use catena_proto::withdrawal::is_withdrawal;
 
 use super::batch::{RecordContext, decide_batch};
 use crate::replica::writer::Writer;
@@ -49,8 +49,8 @@ impl Writer<'_> {
 #[cfg(test)]
 mod tests {
     use catena_proto::batch::Batch;
-    use catena_proto::internal::withdrawal::withdrawal;
     use catena_proto::op::Command;
+    use catena_proto::withdrawal::withdrawal;
 
     use super::Refusal;
     use crate::sim::{World, execute};

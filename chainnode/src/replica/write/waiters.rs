@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use catena_proto::ids::Seq;
-use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits;
+use catena_proto::limits::batch_overhead_bytes;
 use catena_proto::op::{Found, Outcome};
 
 use crate::replica::{Refusal, Reply, ReplyTo};

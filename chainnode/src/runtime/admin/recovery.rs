@@ -9,13 +9,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::{
+use catena_proto::record::Group;
+use catena_proto::transaction::{
     AttemptId, OPEN_RECORDS_MAX, TransactionBody, TransactionMessage, TransactionRecord, Verdict,
 };
-use catena_proto::record::Group;
 use catena_proto::wire;
 use catena_security::Caller;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use tonic::{Request, Response, Status};
 
 use crate::replica::{TransactionInput, WatchEnd, records_between};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use catena_proto::backoff::Backoff;
 use catena_proto::errors::Refusal;
-use catena_proto::internal::backoff::Backoff;
 use catena_security::exchange::Side;
 use tonic::Code;
 use tonic::transport::Channel;

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
-use catena_proto::internal::quota::QuotaChange;
-use catena_proto::wire::{self, quotas_client::QuotasClient};
+use catena_proto::quota::QuotaChange;
+use catena_proto::wire::quotas_client::QuotasClient;
+use catena_proto::wire::{self};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 

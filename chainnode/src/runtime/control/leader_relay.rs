@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::access::Identity;
+use catena_proto::access::{AccountChange, Identity};
 use catena_proto::ids::ClusterId;
-use catena_proto::internal::accounts::AccountChange;
 use catena_proto::level::Level;
 use catena_proto::redirect;
-use catena_proto::wire::{self, accounts_client::AccountsClient};
+use catena_proto::wire::accounts_client::AccountsClient;
+use catena_proto::wire::{self};
 use catena_security::Security;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until, timeout};

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use catena_proto::internal::reachability::add_unreachable;
 use catena_proto::limits::MASTERS_MAX;
+use catena_proto::reachability::add_unreachable;
 use parking_lot::Mutex;
 use tonic::Request;
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use catena_proto::backoff::Backoff;
 use catena_proto::config::MasterInfo;
-use catena_proto::internal::backoff::Backoff;
 use catena_proto::limits;
 
 use crate::runtime::base::clock::random;

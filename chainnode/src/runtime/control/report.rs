@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_backup::ship::Shipper;
-use catena_platform::internal::throttled_periods;
+use catena_platform::cpu_quota::throttled_periods;
 use catena_proto::ids::{NodeId, Seq};
 use catena_proto::limits;
 use catena_proto::load::NodeLoad;
@@ -16,7 +16,9 @@ use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 use catena_security::Security;
 
-use super::alarms::{self, FENCED};
+use super::alarms::{
+    FENCED, {self},
+};
 use super::load_report::node_load;
 use super::throttle::ThrottleWatch;
 use crate::control::acceptor::truncate;
@@ -28,8 +30,7 @@ use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::history::History;
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::quota::QuotaState;
-use crate::runtime::state::lifecycle::EtcdHandle;
-use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::lifecycle::{EtcdHandle, Lifecycle};
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::damaged_ranges::Inquiry;

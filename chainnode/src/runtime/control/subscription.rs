@@ -14,7 +14,7 @@ use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Generation;
-use catena_proto::internal::reachability::RELAYED;
+use catena_proto::reachability::RELAYED;
 use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
@@ -41,7 +41,9 @@ use crate::runtime::base::reasons::LoggedReasons;
 use crate::runtime::base::{clock, grpc};
 use crate::runtime::config::fault_switch::Mode;
 use crate::runtime::config::store::ConfigStore;
-use crate::runtime::peer::duplicates::{self, Duplicates};
+use crate::runtime::peer::duplicates::{
+    Duplicates, {self},
+};
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::Lifecycle;

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use catena_proto::ids::ShardId;
-use catena_proto::internal::turn::concerns_turn;
 use catena_proto::time::Mono;
+use catena_proto::turn::concerns_turn;
 use foldhash::fast::RandomState;
 
 use crate::replica::Submission;

@@ -26,13 +26,13 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 use catena_daemon::essential;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
-use catena_shares::internal::Traffic;
+use catena_shares::Traffic;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 
@@ -51,14 +51,18 @@ use crate::replica::{
     Apply, Event, Handover, Host, InFlight, Input, Outputs, Recovered, Replica, Reply, StagedCopy,
     Startup, Timer,
 };
-use crate::runtime::base::clock::{self, ReusableTimer};
+use crate::runtime::base::clock::{
+    ReusableTimer, {self},
+};
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::memory::AdmissionLimits;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::packed_chunks::PackedChunks;
-use crate::runtime::peer::state_transfer::{self, TransferSender};
+use crate::runtime::peer::state_transfer::{
+    TransferSender, {self},
+};
 use crate::runtime::quota::QuotaState;
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::replies::ReplyRouter;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::transaction::batch_of;
-use catena_proto::internal::turn::concerns_turn;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
-use catena_shares::internal::REQUEST_COST;
+use catena_proto::transaction::batch_of;
+use catena_proto::turn::concerns_turn;
+use catena_shares::REQUEST_COST;
 
 use super::Driver;
 use crate::replica::{Input, Refusal, Reply, Submission};

@@ -10,12 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
-use catena_proto::internal::transaction::Verdict;
-use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
 use catena_proto::limits;
 use catena_proto::message::{Body, Message};
 use catena_proto::range::printable;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{TransactionBody, TransactionMessage, Verdict};
 use tokio::sync::oneshot;
 
 use super::Driver;

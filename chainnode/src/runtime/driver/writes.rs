@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use catena_proto::ids::ShardId;
-use catena_proto::internal::transaction::batch_of;
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::Outcome;
 use catena_proto::time::Mono;
+use catena_proto::transaction::batch_of;
 
 use super::Driver;
 use super::batcher::by_shard;

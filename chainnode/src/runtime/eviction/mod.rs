@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_daemon::essential;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::quota::{Policy, PrefixQuota, Quotas};
+use catena_proto::quota::{Policy, PrefixQuota, Quotas};
 use tokio::task::JoinHandle;
 
 use self::evictor::Evictor;

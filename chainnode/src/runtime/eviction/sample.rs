@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::LogTime;
 

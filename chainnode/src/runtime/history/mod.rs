@@ -25,7 +25,7 @@ use catena_proto::limits::WATCH_OUT_OF_DATE_MAX;
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 use catena_security::Security;
-use catena_shares::internal::{FairBudget, Party};
+use catena_shares::{FairBudget, Party};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 

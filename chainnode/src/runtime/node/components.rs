@@ -9,7 +9,7 @@ use catena_backup::BackupStore;
 use catena_backup::ship::{Options, Shipper};
 use catena_proto::time::Mono;
 use catena_security::Security;
-use catena_shares::internal::{FairBudget, Throttle, Traffic};
+use catena_shares::{FairBudget, Throttle, Traffic};
 use parking_lot::Mutex;
 
 use super::shutdown::ShutdownContext;

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use catena_daemon::essential;
 use catena_proto::ids::{ClusterId, NodeId};
-use catena_proto::internal::node_quotas::NodeQuotas;
 use catena_proto::level::{Level, ProtocolRange};
+use catena_proto::node_quotas::NodeQuotas;
 use catena_proto::wire::RecordedOperation;
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_wal::LogError;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use catena_composite::internal::{DATABASE_ROWS, Generation, Seal};
+use catena_composite::{DATABASE_ROWS, Generation, Seal};
 use catena_proto::range::KeyRange;
 
 use super::RunningNode;

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use catena_daemon::health::Health;
 use catena_proto::errors::Reason;
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 use catena_proto::{limits, wire};
-use catena_transport::internal::admission_with_bytes_max;
-use catena_transport::{Callers, Http2Settings, Routes};
+use catena_transport::{Callers, Http2Settings, Routes, admission_with_bytes_max};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -17,8 +16,12 @@ use super::components::Components;
 use crate::control::readiness::StartPhase;
 use crate::runtime::access::sync::AccessSyncService;
 use crate::runtime::admin::compaction::MaintenanceService;
-use crate::runtime::admin::metrics_page::{self, MetricsContext};
-use crate::runtime::admin::readiness::{self, ReadinessContext};
+use crate::runtime::admin::metrics_page::{
+    MetricsContext, {self},
+};
+use crate::runtime::admin::readiness::{
+    ReadinessContext, {self},
+};
 use crate::runtime::admin::recovery::RecoveryService;
 use crate::runtime::admin::service::{AdminContext, AdminService};
 use crate::runtime::base::grpc::WINDOW_BYTES;
@@ -79,7 +82,7 @@ pub(super) async fn start_http(
         extra_metrics,
     });
     let (me, topology) = (parts.identity, Arc::clone(&parts.topology));
-    let routes = routes.merge(catena_daemon::internal::may_stop_routes(
+    let routes = routes.merge(catena_daemon::may_stop_routes(
         (me.cluster, Process::Node(me.node)),
         parts.security.clone(),
         move || {

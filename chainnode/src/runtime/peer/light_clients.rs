@@ -11,15 +11,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::call::CLIENT_HEADER;
 use catena_proto::ids::ClusterId;
-use catena_proto::internal::CLIENT_HEADER;
 use catena_proto::level::Level;
 use catena_proto::wire::shares_client::SharesClient;
 use catena_proto::wire::shares_server::Shares;
 use catena_proto::wire::{LightClientReport, LightClientResponse};
-use catena_security::Caller;
-use catena_security::internal::client_number;
-use catena_shares::internal::{LightClient, Traffic};
+use catena_security::{Caller, client_number};
+use catena_shares::{LightClient, Traffic};
 use tonic::{Request, Response, Status};
 
 use super::PeerContext;
@@ -110,7 +109,7 @@ fn report_of(cluster: ClusterId, light: LightClient) -> Request<LightClientRepor
 mod tests {
     use catena_proto::access::Rule;
     use catena_security::{Presented, Security};
-    use catena_shares::internal::{Party, Source};
+    use catena_shares::{Party, Source};
 
     use super::*;
 

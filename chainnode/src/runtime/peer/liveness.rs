@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, Learner, Settings};
 use catena_proto::ids::{DiskId, NodeId};
-use catena_proto::internal::reachability::lost_peers;
+use catena_proto::reachability::lost_peers;
 use catena_proto::report::{ForwardedLinks, LinkReport};
 use catena_proto::time::Mono;
 use parking_lot::Mutex;

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_proto::backoff::Backoff;
 use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::ids::NodeId;
-use catena_proto::internal::backoff::Backoff;
 use catena_proto::message::Message;
 use catena_proto::{limits, wire};
 use catena_security::{Peer, Security};
@@ -21,10 +21,14 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use super::queue::LinkQueue;
-use super::tcp::{self, LinkError};
+use super::tcp::{
+    LinkError, {self},
+};
 use super::{PeerContext, liveness};
 use crate::runtime::base::clock;
-use crate::runtime::base::grpc::{self, CONNECT_TIMEOUT};
+use crate::runtime::base::grpc::{
+    CONNECT_TIMEOUT, {self},
+};
 use crate::runtime::base::reasons::LoggedReasons;
 use crate::runtime::state::work::Work;
 

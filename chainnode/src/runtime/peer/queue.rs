@@ -7,10 +7,10 @@ use std::task::{Context, Poll, Waker};
 
 use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::conversion::frames::LinkFrame;
-use catena_proto::internal::transaction::DEPENDENCY_BYTES_MAX;
 use catena_proto::limits;
 use catena_proto::message::{Body, Message};
 use catena_proto::record::Group;
+use catena_proto::transaction::DEPENDENCY_BYTES_MAX;
 use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn transactions_leave_half_of_the_queue_to_replication() {
-        use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
+        use catena_proto::transaction::{TransactionBody, TransactionMessage};
         let queue = Arc::new(LinkQueue::default());
         let _frames = queue.connect(open(), Arc::default());
         let body = Body::Transaction(Box::new(TransactionMessage {

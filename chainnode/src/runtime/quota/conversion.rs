@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_proto::ids::{ClusterId, NodeId};
-use catena_proto::internal::quota::{PREFIX_QUOTAS_MAX, USER_LIMITS_MAX};
+use catena_proto::quota::{PREFIX_QUOTAS_MAX, USER_LIMITS_MAX};
 use catena_proto::range::KeyRange;
 use catena_proto::wire::{UsageReport, UsageSummary, usage_report, usage_summary};
 

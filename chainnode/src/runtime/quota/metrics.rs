@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::atomic::Ordering;
 
-use catena_proto::internal::quota::PrefixUse;
+use catena_proto::quota::PrefixUse;
 use catena_proto::range::printable;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};

@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::access::Name;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::node_quotas::{NodeQuotas, PrefixStatus};
-use catena_proto::internal::quota::{PrefixUse, QuotaUse};
+use catena_proto::node_quotas::{NodeQuotas, PrefixStatus};
+use catena_proto::quota::{PrefixUse, QuotaUse};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast};
 

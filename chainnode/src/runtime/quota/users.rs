@@ -8,8 +8,8 @@ use std::time::Duration;
 use catena_proto::access::{Identity, Name};
 use catena_proto::config::ClusterConfig;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::quota::{UserLimit, UserUse};
-use catena_proto::internal::refusal_marks::OVER_RATE;
+use catena_proto::quota::{UserLimit, UserUse};
+use catena_proto::refusal_marks::OVER_RATE;
 use catena_security::Caller;
 use parking_lot::{Mutex, RwLock};
 

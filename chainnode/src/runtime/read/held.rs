@@ -8,13 +8,12 @@ use catena_proto::call::Freshness;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
-use catena_shares::internal::Share;
+use catena_shares::Share;
 use tokio::sync::{mpsc, oneshot};
 
 use super::ReadPath;
 use super::locks::LockWaits;
-use super::range::PageShape;
-use super::range::current_at;
+use super::range::{PageShape, current_at};
 use crate::replica::{ReadPage, ReadView};
 use crate::runtime::state::topology::Shard;
 

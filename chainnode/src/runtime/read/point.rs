@@ -14,7 +14,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 
 use super::ReadPath;
 use crate::engine::{EngineError, StoredRow};

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::transaction::batch_of;
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
-use catena_shares::internal::Party;
+use catena_proto::transaction::batch_of;
+use catena_shares::Party;
 
 use super::ReadPath;
 use super::point::{RowError, Source};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainPhase, key_after};
 use catena_proto::ids::ShardId;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use tokio::task::JoinSet;
 
 use super::ReadPath;

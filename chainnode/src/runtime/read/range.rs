@@ -7,9 +7,9 @@ use catena_proto::call::{Freshness, StaleBound};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::Seq;
-use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
+use catena_proto::limits::SHORT_SCAN_ROWS_MAX;
 use catena_proto::time::Mono;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 
 use super::ReadPath;
 use super::locks::LockWaits;

@@ -10,7 +10,7 @@ use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
 use catena_proto::limits;
 use catena_proto::time::Mono;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 
 use super::ReadPath;
 use super::range::PAGE_TOMBSTONES_MAX;

@@ -4,12 +4,14 @@
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::salvage::Salvage;
 use catena_proto::limits;
 use catena_proto::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRef};
+use catena_proto::salvage::Salvage;
 
 use super::RepairContext;
-use crate::engine::{self, EngineError, PageLimit, RowDigests, View};
+use crate::engine::{
+    EngineError, PageLimit, RowDigests, View, {self},
+};
 use crate::runtime::storage::read_pool::Lane;
 
 /// The size of the key range that the scrub checks in one step.

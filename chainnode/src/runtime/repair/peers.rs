@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use catena_proto::config::{KeyRange, Member};
 use catena_proto::ids::{NodeId, Seq};
-use catena_proto::internal::salvage::Salvage;
 use catena_proto::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRef};
+use catena_proto::salvage::Salvage;
 use catena_proto::{limits, wire};
 use tonic::Request;
 use tonic::transport::Channel;

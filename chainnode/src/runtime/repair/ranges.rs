@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, KeyRange, Member};
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::salvage::Salvage;
+use catena_proto::salvage::Salvage;
 
 use super::RepairContext;
 use super::digests::{DigestError, in_pool, replica_ref};

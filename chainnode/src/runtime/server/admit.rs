@@ -15,7 +15,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 use catena_proto::access::{Action, Identity, SessionOwner};
 use catena_proto::batch::{Batch, Change, ChangeOp};
 use catena_proto::call::{
@@ -27,9 +27,8 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::watch::WatchCall;
-use catena_security::internal::client_number;
-use catena_security::{AuthMode, Caller, Permissions, Security};
-use catena_shares::internal::{Party, Source};
+use catena_security::{AuthMode, Caller, Permissions, Security, client_number};
+use catena_shares::{Party, Source};
 use tonic::metadata::MetadataMap;
 
 use super::{ServerContext, collection_rows, rate_cost};
@@ -219,7 +218,7 @@ impl ServerContext {
 
 impl Sender {
     pub(super) fn of_call<T>(request: &tonic::Request<T>) -> Self {
-        let number = catena_transport::internal::connection_number(request.extensions());
+        let number = catena_transport::connection_number(request.extensions());
         Self::new(Caller::of(request), number)
     }
 

@@ -4,11 +4,12 @@ use catena_proto::access::Identity;
 use catena_proto::call::DeleteRangeCall;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::audit;
-use catena_proto::limits;
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::range::printable;
-use catena_proto::wire::{self, OperationKind, RecordedOperation};
+use catena_proto::wire::{
+    OperationKind, RecordedOperation, {self},
+};
+use catena_proto::{audit, limits};
 use tonic::{Request, Response, Status};
 
 use super::admit::{Admitted, ReportedOperation};

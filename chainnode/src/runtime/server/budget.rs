@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::PIPE_RESPONSES_BYTES_MAX;
-use catena_shares::internal::{FairBudget, Party, Share, Slot};
+use catena_shares::{FairBudget, Party, Share, Slot};
 use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_shares::internal::{FairQueue, Party};
+use catena_shares::{FairQueue, Party};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

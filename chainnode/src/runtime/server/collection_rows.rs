@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_composite::internal::{DATABASE_ROWS, Generation, Seal, may_be_header};
+use catena_composite::{DATABASE_ROWS, Generation, Seal, may_be_header};
 use catena_proto::batch::{Batch, ChangeOp, Condition};
-use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::transaction::batch_of;
 
 /// The rows behind Redis keys that a command writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use catena_proto::level::ProtocolRange;
 use catena_security::Security;
-use catena_shares::internal::{FairBudget, Throttle, Traffic};
+use catena_shares::{FairBudget, Throttle, Traffic};
 
 use self::budget::ResponseBudget;
 use self::bulk::BulkQueue;

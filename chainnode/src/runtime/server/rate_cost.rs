@@ -1,8 +1,8 @@
 //! The cost of a command under the rate limits of its user.
 
 use catena_proto::batch::{Batch, ChangeOp};
-use catena_proto::internal::turn::GrantRequest;
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::turn::GrantRequest;
 
 /// The largest row of a lock, with room to spare. A larger value is never exempt.
 const LOCK_ROW_BYTES_MAX: usize = 8 << 10;

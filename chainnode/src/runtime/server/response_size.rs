@@ -4,8 +4,9 @@
 //! A watch is split last, by the node that the client called. The parts of one message are then
 //! consecutive even if the watch spans shards, and other members need not know the client's choice.
 
-use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::limits::{self, STOCK_RESPONSE_BYTES_MAX};
+use catena_proto::limits::{
+    STOCK_RESPONSE_BYTES_MAX, batch_overhead_bytes, {self},
+};
 use catena_proto::op::Row;
 use catena_proto::watch::{WatchBatch, WatchChange, WatchPosition};
 use catena_proto::wire;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::{SCANS_PER_NODE_MAX, SNAPSHOT_SCANS_PER_NODE_MAX};
-use catena_shares::internal::{FairBudget, Party, Share};
+use catena_shares::{FairBudget, Party, Share};
 
 use super::ServerContext;
 

@@ -2,7 +2,7 @@
 //! from the peers' messages, and leaves their order to the driver.
 
 use catena_proto::ids::ShardId;
-use catena_shares::internal::{Demand, Party};
+use catena_shares::{Demand, Party};
 
 use super::ServerContext;
 use crate::replica::Submission;

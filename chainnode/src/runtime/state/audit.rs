@@ -2,7 +2,7 @@
 //! log at once, and from here to the masters' events and into the backup.
 
 use bytes::Bytes;
-use catena_proto::internal::audit;
+use catena_proto::audit;
 use catena_proto::wire::RecordedOperation;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

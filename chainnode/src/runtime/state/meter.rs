@@ -13,12 +13,12 @@ use bytes::Bytes;
 use catena_proto::batch::Batch;
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::Seq;
-use catena_proto::internal::keep_together::is_one_group;
-use catena_proto::internal::transaction::TransactionBody;
+use catena_proto::keep_together::is_one_group;
 use catena_proto::load::{REQUEST_SAMPLES_MAX, ShardLoad};
 use catena_proto::op::Command;
 use catena_proto::rng;
 use catena_proto::time::Mono;
+use catena_proto::transaction::TransactionBody;
 use parking_lot::Mutex;
 
 use super::request_sample::{Request, Sample};

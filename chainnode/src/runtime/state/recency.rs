@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::quota::Quotas;
-use catena_proto::internal::transaction::{TransactionBody, batch_of};
 use catena_proto::op::Command;
+use catena_proto::quota::Quotas;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{TransactionBody, batch_of};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use catena_proto::batch::Batch;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::transaction::Transaction;
 use catena_proto::load::{RequestSpan, SAMPLE_KEY_BYTES_MAX};
 use catena_proto::op::Command;
+use catena_proto::transaction::Transaction;
 
 /// The keys of a request.
 #[derive(Clone, Copy, Debug)]

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::{is_at_or_after, refusal_marks};
-use catena_proto::limits;
+use catena_proto::range::is_at_or_after;
+use catena_proto::{limits, refusal_marks};
 
 use super::topology::{Shard, Topology};
 use crate::runtime::base::clock;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_shares::internal::{Demand, Share};
+use catena_shares::{Demand, Share};
 use tokio::sync::oneshot;
 
 use crate::replica::{Input, Submission, TransactionInput};

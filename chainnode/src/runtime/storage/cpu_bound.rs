@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_platform::internal::{ThreadStats, thread_cpu_time};
+use catena_platform::thread::{ThreadStats, thread_cpu_time};
 use catena_proto::time::Mono;
 
 use crate::runtime::base::clock;

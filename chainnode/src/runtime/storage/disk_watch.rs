@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_platform::internal::ThreadStats;
+use catena_platform::thread::ThreadStats;
 use catena_proto::report::NodeHealth;
 use catena_proto::time::Mono;
 use parking_lot::Mutex;

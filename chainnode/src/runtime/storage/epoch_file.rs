@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use catena_daemon::atomic_file::{replace, temporary_path};
-use catena_daemon::internal::write_temporary;
+use catena_daemon::write_temporary;
 use catena_proto::ids::{Epoch, ShardId};
 
 use super::reserve::Reserve;

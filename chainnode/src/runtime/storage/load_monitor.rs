@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_platform::internal::available_cores;
+use catena_platform::cpu_quota::available_cores;
 use catena_platform::process::Process;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::time::Mono;
-use catena_shares::internal::{FairQueue, Ledger, Party};
+use catena_shares::{FairQueue, Ledger, Party};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{DiskId, Epoch, NodeId, Origin, Seq, ShardId};
-use catena_proto::internal::transaction::{LogPosition, TransactionBody, Verdict, Vote, batch_of};
 use catena_proto::op::{Command, Outcome};
+use catena_proto::transaction::{LogPosition, TransactionBody, Verdict, Vote, batch_of};
 use catena_proto::watch::WatchBatch;
 
 use super::batch_ttl::only_reads;

@@ -2,10 +2,10 @@
 //! space for it.
 
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
-use catena_proto::internal::transaction::{Transaction, batch_of};
-use catena_proto::internal::turn::Reserve;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::transaction::{Transaction, batch_of};
+use catena_proto::turn::Reserve;
 
 use crate::replica::{Refusal, Replica};
 use crate::sim::cluster::world::World;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, LogTime, NodeId, Origin, Seq};
-use catena_proto::internal::merge::{MergePlan, MergeRecord};
+use catena_proto::merge::{MergePlan, MergeRecord};
 use catena_proto::record::{Effect, Group, NewValue};
 
 use super::oracle::Oracle;

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Origin, Seq, SessionId};
-use catena_proto::internal::transaction::TransactionRecord;
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Group, NewValue, Record};
 use catena_proto::time::Mono;
+use catena_proto::transaction::TransactionRecord;
 
 use super::merges::Sealed;
 use crate::replica::Replica;

@@ -2,8 +2,8 @@
 
 use catena_proto::config::Member;
 use catena_proto::ids::{Epoch, NodeId};
-use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::Command;
+use catena_proto::transaction::batch_of;
 
 use crate::replica::{Apply, Event, Outputs, Persist, Replica};
 use crate::sim::cluster::world::World;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ClusterConfig, Member};
+use catena_proto::floor::Floors;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::floor::Floors;
 
 use super::world::World;
 use crate::replica::Input;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::MergePlan;
+use catena_proto::merge::MergePlan;
 
 use super::host::NodeHost;
 use super::world::World;

@@ -3,7 +3,7 @@
 
 use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange, Member};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::merge::MergePlan;
+use catena_proto::merge::MergePlan;
 
 use super::world::World;
 use crate::replica::{Meta, Replica};

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
-use catena_proto::internal::transaction::{TransactionBody, TransactionMessage};
-use catena_proto::internal::turn::Token;
 use catena_proto::message::{Body, Message};
 use catena_proto::op::Found;
+use catena_proto::transaction::{TransactionBody, TransactionMessage};
+use catena_proto::turn::Token;
 
 use super::world::World;
 use crate::replica::{Input, Refusal, RowRead, TransactionInput, TransactionOutput};

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp, Condition};
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{GrantRequest, Queueing, Turn};
 use catena_proto::op::{Command, Expect, Outcome};
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::{GrantRequest, Queueing, Turn};
 
 use super::world::World;
 use crate::replica::Reply;

@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{DiskId, Epoch, Seq};
-use catena_proto::internal::merge::MergeRecord;
-use catena_proto::internal::transaction::OpenRecord;
+use catena_proto::merge::MergeRecord;
 use catena_proto::message::{SessionState, StateRow};
 use catena_proto::record::{Group, Record};
+use catena_proto::transaction::OpenRecord;
 
 use super::expected_log::ExpectedLog;
 use super::staged::StagedFiles;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId};
-use catena_proto::internal::transaction::{OpenRecord, TransactionPayload};
 use catena_proto::message::{SessionState, SlotState, StatePage, StateRow};
 use catena_proto::record::{Effect, Header, NewValue, ORIGIN_NONE, Record, SessionChange};
+use catena_proto::transaction::{OpenRecord, TransactionPayload};
 
 use crate::replica::{ChunkRead, StateProgress, apply_delta};
 

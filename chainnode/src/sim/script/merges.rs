@@ -3,7 +3,7 @@
 
 use catena_proto::config::{ChainConfig, KeyRange, Member};
 use catena_proto::ids::Epoch;
-use catena_proto::internal::merge::{EPOCHS_RESERVED, MergePlan};
+use catena_proto::merge::{EPOCHS_RESERVED, MergePlan};
 
 use super::recipients;
 use crate::sim::cluster::world::World;

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
-use catena_proto::internal::markers;
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{HOLD_MIN, Queueing, Reserve, TurnRequest};
+use catena_proto::markers;
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_proto::restore::RestoredRow;
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::{HOLD_MIN, Queueing, Reserve, TurnRequest};
 
 use super::number;
 

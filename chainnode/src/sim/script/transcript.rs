@@ -1,7 +1,7 @@
 //! Formats messages and events for a transcript.
 
-use catena_proto::internal::transaction::{TransactionBody, Verdict, Vote};
 use catena_proto::message::{Body, Message, Round};
+use catena_proto::transaction::{TransactionBody, Verdict, Vote};
 
 use crate::replica::Event;
 

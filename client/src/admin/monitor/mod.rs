@@ -123,7 +123,7 @@ async fn query(
     timeout: Duration,
 ) -> Result<ProcessStatus, String> {
     if let Some((host, _)) = addr.rsplit_once(':') {
-        let resolved = catena_input::internal::lookup::resolve(host, timeout).await;
+        let resolved = catena_input::lookup::resolve(host, timeout).await;
         resolved.map_err(|why| why.to_string())?;
     }
     let timeout = timeout.min(connector.with_handshake(STATUS_TIMEOUT_MAX));

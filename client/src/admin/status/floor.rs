@@ -1,6 +1,6 @@
 //! The floors in a cluster's status. They are in the config, so they need no master.
 
-use catena_proto::internal::floor::{REPLICAS_USUAL, default_min_copies};
+use catena_proto::floor::{REPLICAS_USUAL, default_min_copies};
 use catena_proto::level::Level;
 use catena_proto::wire;
 

@@ -6,7 +6,7 @@
 //! condition on its value identifies one holder, and every request is safe to repeat.
 
 use bytes::Bytes;
-use catena_proto::internal::lock_rows::TAG;
+use catena_proto::lock_rows::TAG;
 
 use crate::call::response::Value;
 

@@ -4,8 +4,8 @@
 //! breaks ties. The queue only decides whose turn it is. Mutual exclusion never depends on it.
 
 use bytes::Bytes;
-pub(crate) use catena_proto::internal::lock_rows::INFIX;
-pub use catena_proto::internal::lock_rows::is_waiter_key;
+pub(crate) use catena_proto::lock_rows::INFIX;
+pub use catena_proto::lock_rows::is_waiter_key;
 
 const DIGITS: usize = 20;
 

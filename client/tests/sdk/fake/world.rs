@@ -9,9 +9,9 @@ use catena_proto::call::*;
 use catena_proto::config::*;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
-use catena_proto::internal::transaction::batch_of;
-use catena_proto::internal::turn::{GrantRequest, Granted, Token, Turn};
 use catena_proto::op::*;
+use catena_proto::transaction::batch_of;
+use catena_proto::turn::{GrantRequest, Granted, Token, Turn};
 use catena_proto::watch::{KeyChange, WatchChange};
 
 /// A fault that a node applies to a request.

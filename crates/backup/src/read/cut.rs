@@ -5,13 +5,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::internal::transaction::{Dependencies, TransactionRecord};
 use catena_proto::record::RecordView;
+use catena_proto::transaction::{Dependencies, TransactionRecord};
 use futures::StreamExt;
 
 use super::ends::Ends;
-use super::fetch::CopyCheck;
-use super::fetch::LogSegment;
+use super::fetch::{CopyCheck, LogSegment};
 use super::ledger::{InvalidTransaction, Ledger, decode};
 use super::pieces::{Piece, Planner};
 use super::{Backup, ShardPlan, unless_unavailable};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
-use catena_proto::internal::transaction::{Dependencies, LogPosition};
+use catena_proto::transaction::{Dependencies, LogPosition};
 
 use super::cut::Cut;
 use super::family::Family;

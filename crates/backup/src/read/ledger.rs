@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::conversion::ParseError;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::merge::MergeRecord;
-use catena_proto::internal::transaction::{
-    Decision, Dependencies, LogPosition, Prepare, TransactionRecord,
-};
+use catena_proto::merge::MergeRecord;
 use catena_proto::record::{Group, RecordView};
+use catena_proto::transaction::{Decision, Dependencies, LogPosition, Prepare, TransactionRecord};
 
 use super::fetch::{FullCopy, LogSegment};
 use crate::lineage::Owners;

@@ -43,6 +43,8 @@ use crate::objects::{Checkpoint, ClockJump};
 use crate::store::{BackupError, BackupStore, ClusterStore};
 use crate::timeline::Step;
 
+/// The shards whose data is read at once. Each holds a few objects in memory.
+pub const SHARDS_AT_ONCE: usize = 4;
 /// The checkpoints or config objects that are read at once.
 const METADATA_AT_ONCE: usize = 16;
 

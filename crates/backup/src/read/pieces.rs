@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, ShardId};
-use catena_proto::internal::transaction::Dependencies;
 use catena_proto::range::printable;
+use catena_proto::transaction::Dependencies;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
+use super::SHARDS_AT_ONCE;
 use super::cut::Cut;
 use super::family::Family;
 use super::ledger::Merge;
 use super::shard_plan::{Checks, Planned, Request, ShardPlan};
-use crate::internal::SHARDS_AT_ONCE;
 use crate::names::Seal;
 use crate::store::BackupError;
 

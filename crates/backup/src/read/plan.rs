@@ -6,8 +6,8 @@ use std::sync::Arc;
 use catena_proto::access::{AccessTable, Name};
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::VERSION_MARGIN;
-use catena_proto::internal::quota::Quotas;
+use catena_proto::limits::VERSION_MARGIN;
+use catena_proto::quota::Quotas;
 use catena_proto::settings::Settings;
 use catena_proto::split_policy::SplitPolicy;
 

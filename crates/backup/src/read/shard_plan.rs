@@ -32,7 +32,7 @@ pub struct ShardPlan {
     /// The latest Unix time that the whole backup mentions.
     pub(super) newest_ms: u64,
     /// The keys to restore. The copy and the log may have more.
-    pub(crate) range: KeyRange,
+    pub range: KeyRange,
     pub(super) owners: Owners,
     pub(super) copy: CopyName,
     /// The parts of the copy that were checked. They have the keys of `range`.
@@ -64,9 +64,15 @@ impl ShardPlan {
         (owners.of_copy(copy), copy, last, self.position)
     }
 
+    /// Returns true if the plans restore only a part of some batches from before their shards' split.
+    #[must_use]
+    pub fn may_divide_batches(&self, other: &Self) -> bool {
+        self.lacks_shared_write(other) || other.lacks_shared_write(self)
+    }
+
     /// Returns true if `other` includes a write from before the two shards were split, and this plan
     /// ends before it.
-    pub(crate) fn lacks_shared_write(&self, other: &Self) -> bool {
+    fn lacks_shared_write(&self, other: &Self) -> bool {
         // The last shared record is the split, which changes no row.
         let after_next = (self.copy.id.recovered, Seq::new(self.position.get() + 2));
         self.position < other.position

@@ -7,10 +7,10 @@ use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::ShardId;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::SHARDS_AT_ONCE;
 use super::cut::Cut;
 use super::ends::{Ends, Thaws};
 use super::pieces::{Findings, Planner};
-use crate::internal::SHARDS_AT_ONCE;
 use crate::metadata::is_forgotten;
 use crate::store::BackupError;
 

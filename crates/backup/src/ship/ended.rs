@@ -94,7 +94,7 @@ impl Shipper {
 mod tests {
     use bytes::Bytes;
     use catena_proto::ids::{ClusterId, ConfigVersion, Epoch};
-    use catena_proto::internal::merge::RetiredShard;
+    use catena_proto::merge::RetiredShard;
 
     use super::*;
     use crate::objects::ShardCheckpoint;

@@ -3,7 +3,7 @@
 //! broken, the left shard takes a new copy.
 
 use catena_proto::ids::{Epoch, Seq, ShardId};
-use catena_proto::internal::merge::MergeRecord;
+use catena_proto::merge::MergeRecord;
 use catena_proto::record::Group;
 use futures::future::BoxFuture;
 

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use catena_proto::audit;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::audit;
 use catena_proto::level::Level;
 use catena_proto::wire::RecordedOperation;
 use futures::future::BoxFuture;

@@ -2,9 +2,9 @@
 
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
-use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::message::StateRow;
 use catena_proto::record::Group;
+use catena_proto::transaction::{LogPosition, OpenRecord};
 use catena_proto::wire::RecordedOperation;
 use futures::future::BoxFuture;
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use catena_backup::internal::may_divide_batches;
 use catena_backup::ship::Shipper;
 use catena_proto::ids::ShardId;
 
@@ -36,7 +35,7 @@ impl Rig {
             assert!(
                 plan.shards
                     .windows(2)
-                    .all(|pair| !may_divide_batches(&pair[0], &pair[1])),
+                    .all(|pair| !pair[0].may_divide_batches(&pair[1])),
                 "{to_ms:?}"
             );
             let expected = self.world.lock().rows_at(to_ms.unwrap_or(now));
@@ -416,6 +415,6 @@ async fn halves_that_end_on_both_sides_of_a_write_before_their_split_are_recogni
         rig.restore(Some(early_ms)).await.0.shards,
         rig.restore(None).await.0.shards,
     );
-    assert!(may_divide_batches(&early[0], &late[1]) && may_divide_batches(&late[0], &early[0]));
-    assert!(!may_divide_batches(&late[0], &late[1]));
+    assert!(early[0].may_divide_batches(&late[1]) && late[0].may_divide_batches(&early[0]));
+    assert!(!late[0].may_divide_batches(&late[1]));
 }

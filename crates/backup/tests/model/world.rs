@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, KeyRange, Member, NodeInfo};
 use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, Epoch, LogTime, NodeId, Seq, ShardId};
-use catena_proto::internal::transaction::{Dependencies, TransactionRecord};
 use catena_proto::level::Level;
 use catena_proto::message::StateRow;
 use catena_proto::op::Outcome;
@@ -19,6 +18,7 @@ use catena_proto::record::{
 use catena_proto::restore::RestoredRow;
 use catena_proto::rng::Rng;
 use catena_proto::shared_map::SharedMap;
+use catena_proto::transaction::{Dependencies, TransactionRecord};
 
 pub(crate) use self::merges::Clock;
 pub(crate) use self::node::Node;

@@ -2,7 +2,6 @@
 
 use catena_proto::access::{Identity, Rule, Token};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::may_write_within;
 use catena_proto::range::{KeyRange, printable};
 use tonic::codegen::http::HeaderMap;
 
@@ -86,7 +85,7 @@ pub fn check_writes_within(caller: &Caller, range: &KeyRange) -> Result<(), Refu
     let refusal = match caller.permissions().principal {
         None => return Ok(()),
         Some(Err(refusal)) => refusal,
-        Some(Ok(Principal { rights, .. })) if may_write_within(&rights, range) => return Ok(()),
+        Some(Ok(Principal { rights, .. })) if rights.may_write_within(range) => return Ok(()),
         Some(Ok(Principal { identity, .. })) => {
             let start = printable(&range.start);
             let why = format!("{identity} may write no key of `{start}`: see `catena role grant`");

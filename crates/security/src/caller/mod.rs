@@ -10,10 +10,10 @@ use catena_proto::access::{
     AUTHORIZATION_HEADER, Action, FORWARDED_FOR_HEADER, FORWARDED_KEY_HEADER, Identity, Rule,
     SessionOwner, Token,
 };
+use catena_proto::call::CLIENT_HEADER;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::CLIENT_HEADER;
-use catena_proto::internal::turn::GrantRequest;
 use catena_proto::range::KeyRange;
+use catena_proto::turn::GrantRequest;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 

@@ -7,8 +7,8 @@ use catena_proto::rng::Rng;
 
 use super::kinds::KINDS_MAX;
 use super::*;
-use crate::internal::{Cursor, Table};
 use crate::tests::{Entries, copy, documents, random_bytes, scan_all, write, write_with};
+use crate::{Cursor, Table};
 
 const FIELDS: [&str; 6] = [
     "customer currency shipping_method coupon status items sku title quantity warehouse",

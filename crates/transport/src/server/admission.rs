@@ -15,9 +15,11 @@ use catena_proto::access::Identity;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits;
 use catena_security::Caller;
-use catena_shares::internal::{FairBudget, Party, Share};
+use catena_shares::{FairBudget, Party, Share};
 use futures::FutureExt;
-use futures::future::{self, BoxFuture, Either};
+use futures::future::{
+    BoxFuture, Either, {self},
+};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Sleep;

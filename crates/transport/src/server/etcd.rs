@@ -7,11 +7,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::access::{AUTHORIZATION_HEADER, Digest, Name, Rule, User, http_rule};
+use catena_proto::access::{
+    AUTHORIZATION_HEADER, Digest, Name, Rule, User, http_rule, stored_names,
+};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::accounts::stored_names;
-use catena_security::internal::exchange_password;
-use catena_security::{ALPN_GRPC, Caller, Port, Presented, Security, TlsMode};
+use catena_security::{ALPN_GRPC, Caller, Port, Presented, Security, TlsMode, exchange_password};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;

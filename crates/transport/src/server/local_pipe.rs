@@ -9,8 +9,7 @@ use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
 use catena_proto::conversion::frames::Route;
 use catena_proto::errors::Refusal;
-use catena_security::internal::present_own_certificate;
-use catena_security::{Caller, PeerWatch, Presented, Security};
+use catena_security::{Caller, PeerWatch, Presented, Security, present_own_certificate};
 use tonic::codegen::http::HeaderMap;
 
 use crate::server::pipe::{PipeHandler, PipeRequests};

@@ -1,8 +1,7 @@
 //! Trimming frees old segments and copies forward what is still needed.
 
 use catena_proto::ids::{LogGeneration, Seq, ShardId};
-use catena_wal::internal::Runs;
-use catena_wal::{Fault, Log, ReadError, SimDisk};
+use catena_wal::{Fault, Log, ReadError, Runs, SimDisk};
 
 use crate::fixtures::{A, B, cut, group, meta, open, origin, put, read, reset, segments};
 

@@ -105,7 +105,8 @@ impl Kind {
 
     /// Returns true if a run has the fault only when it is named. Such a fault uses up all that the
     /// cluster tolerates, for longer than a schedule can foresee.
-    pub(crate) const fn is_on_request(self) -> bool {
+    #[must_use]
+    pub const fn is_on_request(self) -> bool {
         matches!(self, Self::OutageThenDisk | Self::RollingReplace)
     }
 

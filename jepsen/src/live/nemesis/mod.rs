@@ -30,4 +30,5 @@ pub(super) use executor::SHUTDOWN_TIMEOUT;
 pub use executor::{FaultContext, FaultEvent, Phase, execute};
 pub use fault::{Fault, Topology};
 pub use kind::Kind;
+pub use pattern::zone_of;
 pub use plan::{Planned, plan};

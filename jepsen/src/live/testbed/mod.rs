@@ -52,6 +52,7 @@ use clock::Clocks;
 pub(crate) use clock::library as clock_library;
 pub(crate) use credentials::Credentials;
 use hosts::Hosts;
+pub use member::etcd_address;
 pub use member::{Addresses, Member, Peer, resp_address};
 use net_faults::NetFaultId;
 pub use net_faults::{Delay, Link, NetFault};

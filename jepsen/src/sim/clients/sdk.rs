@@ -9,9 +9,9 @@ use catena_client::plan::budget::Budget;
 use catena_client::plan::routes::{Learned, RouteTable};
 use catena_client::plan::session::SessionPlan;
 use catena_client::plan::{PAUSE_MAX, PAUSE_MIN};
+use catena_proto::backoff::Backoff;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::backoff::Backoff;
 use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 

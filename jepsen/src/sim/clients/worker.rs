@@ -13,9 +13,9 @@ use catena_client::plan::session::NoRequestId;
 use catena_proto::access::SessionOwner;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::withdrawal::{is_withdrawn, withdrawal};
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
+use catena_proto::withdrawal::{is_withdrawn, withdrawal};
 
 use super::{Clients, Timeouts};
 use crate::check::operation::{Outcome as Recorded, Process, Response};

@@ -4,15 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_chainnode::control::acceptor::{self, AcceptError, Acceptor, Decision, Response};
+use catena_chainnode::control::acceptor::{
+    AcceptError, Acceptor, Decision, Response, {self},
+};
 use catena_chainnode::control::crash_loop::CrashLoopGuard;
 use catena_chainnode::replica::Input;
 use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
-use catena_proto::internal::quota::QuotaUse;
-use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::ProtocolRange;
+use catena_proto::quota::QuotaUse;
+use catena_proto::reachability::lost_peers;
 use catena_proto::report::{
     Deletion, ForwardedLinks, ItemRefused, LinkReport, NodeHealth, NodeOpen, PeerLatency,
     ReplicaReport, Report,

@@ -1,11 +1,12 @@
 //! The two gates of a rolling operation, as the production code decides them: the leader's verdict
 //! on a stop, and a node's readiness.
 
-use catena_chainnode::internal::{ReadinessFacts, ReplicaFacts, StartPhase, readiness};
 use catena_chainnode::sim::World;
-use catena_master::internal::{StopDecisions, StopVerdict, may_stop};
+use catena_chainnode::{ReadinessFacts, ReplicaFacts, StartPhase, readiness};
+use catena_master::control::stop::{StopVerdict, may_stop};
+use catena_master::leader::stops::StopDecisions;
 use catena_proto::ids::NodeId;
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 
 use super::Masters;
 

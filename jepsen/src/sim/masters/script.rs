@@ -39,7 +39,7 @@
 
 use std::time::Duration;
 
-use catena_chainnode::internal::StartPhase;
+use catena_chainnode::StartPhase;
 use catena_chainnode::sim::World;
 use catena_master::control::{PLACEMENT, check_split, removal_evidence};
 use catena_master::state::rollout::RolloutStep;

@@ -7,9 +7,8 @@ pub(crate) mod grants;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::access::{Identity, Name};
-use catena_proto::internal::accounts::{
-    AccountChange, AccountError, ETCD_ROOT, EtcdChange, EtcdUsers, Password,
+use catena_proto::access::{
+    AccountChange, AccountError, ETCD_ROOT, EtcdChange, EtcdUsers, Identity, Name, Password,
 };
 use tokio::time::timeout;
 
@@ -17,7 +16,9 @@ use self::grants::{grant_of, permission_of, prefix_of};
 use crate::access::{Account, ChangeError, denied};
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
-use crate::wire::{self, ResponseHeader, decode, put_message};
+use crate::wire::{
+    ResponseHeader, decode, put_message, {self},
+};
 
 /// The longest wait behind the changes of other clients. Provisioning tools send many at once.
 const TURN_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_client::{Batch, Client, Expect, ScanRow, Swap};
-use catena_proto::internal::VERSION_MARGIN;
+use catena_proto::limits::VERSION_MARGIN;
 use catena_proto::range::printable;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep};

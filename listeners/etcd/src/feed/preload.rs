@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::Follower;
-use catena_client::{Batch, Client, Expect, KeyChange, Seq};
+use catena_client::{Batch, Client, Expect, Follower, KeyChange, Seq};
 use futures::{StreamExt, stream};
 use tokio::time::sleep;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::errors::Reason;
-use catena_shares::internal::{Party, Share};
+use catena_shares::{Party, Share};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::time::timeout;
@@ -14,7 +14,9 @@ use super::input::Input;
 use super::methods::Method;
 use super::rates::Rates;
 use crate::access::{AccountCheck, Authenticator, Caller, Credentials, denied};
-use crate::auth::{self, AuthMethod};
+use crate::auth::{
+    AuthMethod, {self},
+};
 use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};

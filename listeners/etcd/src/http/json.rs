@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;

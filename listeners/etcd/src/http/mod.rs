@@ -15,7 +15,7 @@ mod rates;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_shares::internal::{Party, Share};
+use catena_shares::{Party, Share};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::json;
@@ -23,7 +23,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{CONTENT_TYPE, ORIGIN};
-use tonic::codegen::http::{self, HeaderValue, Request, Response, StatusCode};
+use tonic::codegen::http::{
+    HeaderValue, Request, Response, StatusCode, {self},
+};
 
 use self::dispatch::{Head, dispatch};
 use self::input::Input;

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use catena_shares::internal::Share;
+use catena_shares::Share;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http_body::Frame;

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::quiet_channel;
-use catena_client::{Channel, Connector};
+use catena_client::{Channel, Connector, quiet_channel};
 use catena_proto::range::{KeyRange, printable};
 use futures::future::{join_all, select_ok};
 use parking_lot::Mutex;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catena_proto::access::{AccessTable, Grant, Name};
-use catena_proto::internal::accounts::{
-    AccountChange, AccountError, CHANGE_ITEMS_MAX, ETCD_ROOT, EtcdChange, EtcdUsers,
+use catena_proto::access::{
+    AccessTable, AccountChange, AccountError, CHANGE_ITEMS_MAX, ETCD_ROOT, EtcdChange, EtcdUsers,
+    Grant, Name,
 };
 use catena_proto::range::printable;
 

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use catena_client::Value;
-use catena_client::internal::Turn;
+use catena_client::{Turn, Value};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::task::coop::consume_budget;
 

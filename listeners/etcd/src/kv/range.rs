@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use catena_proto::range::{KeyRange, key_after};
-use catena_shares::internal::{Party, REQUEST_COST, Share};
+use catena_shares::{Party, REQUEST_COST, Share};
 use futures::StreamExt;
 use prost::{Message, length_delimiter_len};
 use tokio::time::timeout;

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use catena_proto::internal::audit::describe_range;
+use catena_proto::audit::describe_range;
 use catena_proto::wire::{OperationKind, RecordedOperation};
 
 use crate::call::Call;

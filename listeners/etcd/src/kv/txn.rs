@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Claim, Contender};
+use catena_client::{Claim, Contender};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::{Instant, timeout};

@@ -2,7 +2,7 @@
 //! hold one page at a time.
 
 use catena_proto::range::{KeyRange, key_after};
-use catena_shares::internal::Party;
+use catena_shares::Party;
 
 use super::compare::holds;
 use super::range::{ENTRY_BYTES, compare, page};

@@ -10,7 +10,7 @@ mod queue;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
-use catena_shares::internal::Share;
+use catena_shares::Share;
 
 pub(crate) use self::leader::{leader, observe};
 use self::queue::Candidate;

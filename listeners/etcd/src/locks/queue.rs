@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
-use catena_shares::internal::Share;
+use catena_shares::Share;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Reserve, Turn, declare_markers, use_reserve};
-use catena_client::{Batch, Expect};
+use catena_client::{Batch, Expect, Reserve, Turn, declare_markers, use_reserve};
 
 use super::gate::Gate;
 use super::margin::{is_upkeep_key, keeps_size};

@@ -97,7 +97,7 @@ impl Footprint {
 mod tests {
     use super::*;
     use crate::limits::REQUEST_BYTES_DEFAULT;
-    use catena_proto::internal::ETCD_NAMESPACE_BYTES_MAX;
+    use catena_proto::listener_rows::ETCD_NAMESPACE_BYTES_MAX;
 
     fn deleting(keys: usize, key_bytes: usize, value_bytes: usize, may_defer: bool) -> Footprint {
         let mut footprint = Footprint {

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use catena_client::internal::{Reserve, use_reserve};
-use catena_client::{Batch, BatchResponse, Client, Error};
+use catena_client::{Batch, BatchResponse, Client, Error, Reserve, use_reserve};
 
 use super::Store;
 use crate::error;

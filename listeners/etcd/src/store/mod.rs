@@ -19,10 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_client::internal::Claim;
-use catena_client::{Batch, BatchOutcome, Client, Seq};
+use catena_client::{Batch, BatchOutcome, Claim, Client, Seq};
 use catena_proto::ids::Epoch;
-use catena_shares::internal::FairBudget;
+use catena_shares::FairBudget;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use catena_client::{Batch, Expect};
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use futures::{StreamExt, TryStreamExt};
 
 use super::changes::written_at;

@@ -3,11 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use catena_client::internal::{Reserve, use_reserve};
-use catena_client::{Batch, BatchOutcome, Client, Expect, Swap};
+use catena_client::{Batch, BatchOutcome, Client, Expect, Reserve, Swap, use_reserve};
 use catena_proto::config::key_after;
 use catena_proto::ids::Epoch;
-use catena_proto::internal::ETCD_PREFIX;
+use catena_proto::listener_rows::ETCD_PREFIX;
 use catena_proto::range::KeyRange;
 
 use super::margin::write_own_rows;

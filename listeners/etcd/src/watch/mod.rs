@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
-use catena_shares::internal::{REQUEST_COST, Share};
+use catena_shares::{REQUEST_COST, Share};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;

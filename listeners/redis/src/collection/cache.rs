@@ -101,7 +101,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::Generation;
+    use catena_composite::Generation;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Commands on headers and element rows that a native client has forged or changed.
 
 use bytes::Bytes;
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 use proptest::prelude::*;
 
 use super::names::STEM_BYTES;

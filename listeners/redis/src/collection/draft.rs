@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_composite::internal::Generation;
+use catena_composite::Generation;
 
 use super::header::packed_elements;
 use super::{Direction, Kind, Section, Span, View, successor};

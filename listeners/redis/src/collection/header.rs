@@ -9,7 +9,7 @@
 //! A native client can seal any body, so decoding trusts nothing.
 
 use bytes::Bytes;
-use catena_composite::internal::{Extent, Header, Seal};
+use catena_composite::{Extent, Header, Seal};
 
 use super::draft::{Part, Summary};
 use super::{Draft, Kind, Revision};

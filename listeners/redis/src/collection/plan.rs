@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_composite::internal::{self as composite, Generation, Seal};
+use catena_composite::{
+    Generation, Seal, {self as composite},
+};
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, LARGE_BATCH_OP_BYTES, VALUE_BYTES_MAX};
 use catena_proto::range::KeyRange;

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use catena_composite::internal::{Generation, Seal};
+use catena_composite::{Generation, Seal};
 use proptest::prelude::*;
 
 use super::names::STEM_BYTES;
 use super::*;
 use crate::transaction::driver::{Driver, show, unit};
-use crate::transaction::{self, Buffer, Context, Rows, Void};
+use crate::transaction::{
+    Buffer, Context, Rows, Void, {self},
+};
 
 pub(super) const KEYS: [&str; 2] = ["resp/0/k", "resp/0/other"];
 

@@ -2,9 +2,9 @@
 //! with its policy, which stand for the quota of the selected database.
 
 use bytes::Bytes;
-use catena_proto::internal::node_quotas::PrefixStatus;
-use catena_proto::internal::quota::Policy;
 use catena_proto::limits::VALUE_BYTES_MAX;
+use catena_proto::node_quotas::PrefixStatus;
+use catena_proto::quota::Policy;
 
 use super::introspection::NAMES_MAX;
 use super::{bad_subcommand, glob, quoted, word};

@@ -1,7 +1,7 @@
 //! The commands of pub/sub, and the channels on which only Catena publishes.
 
 use bytes::Bytes;
-use catena_composite::internal::MESSAGE_PREFIX;
+use catena_composite::MESSAGE_PREFIX;
 
 use super::Effect::Overwrite;
 use super::Handler::Data;

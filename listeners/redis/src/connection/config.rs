@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_proto::internal::node_quotas::PrefixStatus;
-use catena_proto::internal::quota::QuotaChange;
+use catena_proto::node_quotas::PrefixStatus;
+use catena_proto::quota::QuotaChange;
 use tokio::time::Instant;
 
 use super::Connection;
 use crate::commands::Outcome;
-use crate::commands::config::{self, Config, Maxmemory, MaxmemoryChange};
+use crate::commands::config::{
+    Config, Maxmemory, MaxmemoryChange, {self},
+};
 use crate::reply::Reply;
 
 impl Connection {

@@ -6,7 +6,9 @@ use futures::future::select_ok;
 
 use super::Connection;
 use crate::INTERNAL_PREFIX;
-use crate::commands::{self, Handler, Local, Outcome, bad_subcommand, quoted, word};
+use crate::commands::{
+    Handler, Local, Outcome, bad_subcommand, quoted, word, {self},
+};
 use crate::info::DATABASE_ROWS;
 use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::{Address, SERVICE_NAME, View};

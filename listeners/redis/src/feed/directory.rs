@@ -216,7 +216,7 @@ impl Feed {
         let (id, mut listed) = (self.directory.lock().id, BTreeMap::new());
         let mut indexes = ScanRange::prefix(INDEX_PREFIX);
         // A scan with this limit needs no stream.
-        indexes.limit = Some(catena_proto::internal::SHORT_SCAN_ROWS_MAX);
+        indexes.limit = Some(catena_proto::limits::SHORT_SCAN_ROWS_MAX);
         let mut indexes = client.scan(indexes);
         while let Some(index) = indexes.next().await? {
             let (listener, mut content) = (&index.key[INDEX_PREFIX.len()..], &index.value[..]);

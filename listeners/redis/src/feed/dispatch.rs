@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_client::{KeyChange, WatchEvent};
-use catena_composite::internal::Generation;
+use catena_composite::Generation;
 use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 

@@ -27,8 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use catena_client::internal::get_each;
-use catena_client::{Error, Seq, ShardId};
+use catena_client::{Error, Seq, ShardId, get_each};
 use catena_proto::level::Level;
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Reserve, use_reserve};
-use catena_client::{Batch, Error};
+use catena_client::{Batch, Error, Reserve, use_reserve};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Watch, WatchRange};
-use catena_composite::internal::MESSAGE_PREFIX;
+use catena_composite::MESSAGE_PREFIX;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

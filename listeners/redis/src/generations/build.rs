@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Reserve, use_reserve};
-use catena_client::{Batch, BatchOutcome, Cause, Client, Error, Expect};
-use catena_composite::internal::Generation;
+use catena_client::{Batch, BatchOutcome, Cause, Client, Error, Expect, Reserve, use_reserve};
+use catena_composite::Generation;
 use catena_proto::limits::{BATCH_OPS_MAX, GROUP_BYTES_TARGET};
 use futures::{StreamExt, TryStreamExt, stream};
 

@@ -13,7 +13,7 @@ mod sweeper;
 
 use bytes::Bytes;
 use catena_client::Client;
-use catena_composite::internal::{REGISTRY_PREFIX, Seal};
+use catena_composite::{REGISTRY_PREFIX, Seal};
 
 pub use self::build::Build;
 pub use self::sweeper::{HeadedShards, sweep};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_client::{Batch, Client, Error, Expect, ScanRange, ScanRow, Value};
-use catena_composite::internal::{Generation, REGISTRY_PREFIX, Seal};
+use catena_composite::{Generation, REGISTRY_PREFIX, Seal};
 use catena_proto::range::key_after;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Error, ScanRange};
-use catena_composite::internal::{Generation, OWNER_BYTES_MAX, divided_key, rows_of};
+use catena_composite::{Generation, OWNER_BYTES_MAX, divided_key, rows_of};
 use catena_proto::range::{KeyRange, key_after};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
@@ -184,7 +184,7 @@ fn entries_of(range: &KeyRange) -> KeyRange {
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::Seal;
+    use catena_composite::Seal;
     use proptest::prelude::*;
 
     use super::*;

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_client::Error;
-use catena_client::internal::Walk;
+use catena_client::{Error, Walk};
 use catena_proto::range::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -242,7 +241,7 @@ async fn step(
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::DATABASE_ROWS;
+    use catena_composite::DATABASE_ROWS;
 
     use super::*;
 

@@ -13,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-pub(crate) use catena_composite::internal::DATABASE_ROWS;
-use catena_proto::internal::node_quotas::PrefixStatus;
+pub(crate) use catena_composite::DATABASE_ROWS;
+use catena_proto::node_quotas::PrefixStatus;
 use catena_proto::range::KeyRange;
 use tokio::time::Instant;
 

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::Error;
-use catena_client::internal::Reserve;
-use catena_composite::internal::Generation;
+use catena_client::{Error, Reserve};
+use catena_composite::Generation;
 
 use super::Executor;
 use crate::generations::Build;

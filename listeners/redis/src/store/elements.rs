@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use catena_client::internal::{get_each, range_changes};
-use catena_client::{Batch, Client, Error, ScanRange, Seq, ShardId, Value};
+use catena_client::{
+    Batch, Client, Error, ScanRange, Seq, ShardId, Value, get_each, range_changes,
+};
 use futures::FutureExt;
 use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;

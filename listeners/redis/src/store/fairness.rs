@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use catena_shares::internal::{Party, REQUEST_COST, Slot, Throttle};
+use catena_shares::{Party, REQUEST_COST, Slot, Throttle};
 use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -5,10 +5,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Turn, get_each, range_changes};
-use catena_client::{Batch, Client, Seq, ShardId, Value};
-use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::limits::VALUE_BYTES_MAX;
+use catena_client::{Batch, Client, Seq, ShardId, Turn, Value, get_each, range_changes};
+use catena_proto::limits::{VALUE_BYTES_MAX, batch_overhead_bytes};
 use futures::StreamExt;
 
 use super::failure::Failure;

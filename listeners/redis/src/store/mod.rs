@@ -30,11 +30,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use catena_client::internal::{MergeTimeout, stamp};
-use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
-use catena_composite::internal::Seal;
+use catena_client::{Cause, Client, Error, Location, MergeTimeout, Options, Seq, ShardId, stamp};
+use catena_composite::Seal;
 use catena_proto::ids::Epoch;
-use catena_shares::internal::{Party, REQUEST_COST, Throttle};
+use catena_shares::{Party, REQUEST_COST, Throttle};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;

@@ -8,10 +8,9 @@
 //! would prove nothing, because it may have been created and deleted in between.
 
 use bytes::Bytes;
-use catena_client::internal::get_each;
-use catena_client::{Client, Seq};
-use catena_composite::internal::Seal;
-use catena_proto::internal::batch_overhead_bytes;
+use catena_client::{Client, Seq, get_each};
+use catena_composite::Seal;
+use catena_proto::limits::batch_overhead_bytes;
 
 use super::Executor;
 use super::failure::Failure;
@@ -19,7 +18,9 @@ use super::load::{charge_rows, patiently};
 use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX};
 use crate::memory::Charge;
 use crate::reply::Reply;
-use crate::transaction::{self, Context, Row, Unit};
+use crate::transaction::{
+    Context, Row, Unit, {self},
+};
 
 /// The number of reads that a connection starts together. It grows while they all take effect and
 /// their values are small, so that little is read in vain or held in memory.

@@ -1,9 +1,8 @@
 //! The commands that scan a database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use bytes::Bytes;
-use catena_client::internal::Walk;
-use catena_client::{Error, ScanRange, ScanRow};
-use catena_composite::internal::Seal;
+use catena_client::{Error, ScanRange, ScanRow, Walk};
+use catena_composite::Seal;
 use catena_proto::range::{KeyRange, key_after};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};

@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use catena_client::internal::MergeTimeout;
-use catena_client::{Cause, Client, Error};
+use catena_client::{Cause, Client, Error, MergeTimeout};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 use catena_proto::ids::Seq;
 use catena_proto::limits::TTL_MAX;
 use catena_proto::rng::Rng;

@@ -7,8 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::ids::Seq;
-use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::limits::BATCH_BYTES_MAX;
+use catena_proto::limits::{BATCH_BYTES_MAX, batch_overhead_bytes};
 use catena_proto::op::Expect;
 
 use super::Void;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 
 use super::events::Audience;
 use crate::collection::{Cache, Layout};

@@ -19,9 +19,9 @@ mod unit;
 mod values;
 
 use bytes::Bytes;
-use catena_composite::internal::{Seal, may_be_header};
+use catena_composite::{Seal, may_be_header};
 use catena_proto::ids::Seq;
-use catena_proto::internal::turn::is_stamp;
+use catena_proto::turn::is_stamp;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;

@@ -5,7 +5,7 @@
 //! caches and producers would fill it at once. Only a unit's effects count, never its names or values.
 
 use bytes::Bytes;
-use catena_client::internal::Reserve;
+use catena_client::Reserve;
 
 use super::Buffer;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Learner, Member};
 use catena_proto::ids::{DiskId, Epoch, NodeId};
-use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::limits::{LEASE_MAX, VALUE_BYTES_MAX};
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::level::Level;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{
     BACKUP_GAP, Deletion, ReplicaReport, ReplicaRole, is_disk_alarm, is_security_alarm,
 };
@@ -20,8 +20,7 @@ use catena_proto::time::Mono;
 use super::MEMBERSHIP;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{DELETED_AFTER, DELETIONS_PER_FRAME_MAX};
-use crate::control::observe::DiscrepancyAges;
-use crate::control::observe::Observed;
+use crate::control::observe::{DiscrepancyAges, Observed};
 use crate::state::{MasterState, Mutant, ReplicasState};
 
 /// The reason why a removed replica keeps its data.

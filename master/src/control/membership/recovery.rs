@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
-use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::level::Level;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 

@@ -1,7 +1,7 @@
 //! Raises the number of replicas of a cluster that began with too few nodes, and reports a number
 //! that a restore has lost.
 
-use catena_proto::internal::floor::REPLICAS_USUAL;
+use catena_proto::floor::REPLICAS_USUAL;
 use catena_proto::level::Level;
 
 use crate::control::alarms::Subject;

@@ -11,9 +11,9 @@ mod align;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use catena_proto::backoff::Backoff;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
-use catena_proto::internal::backoff::Backoff;
-use catena_proto::internal::merge::MergePlan;
+use catena_proto::merge::MergePlan;
 use catena_proto::time::Mono;
 
 pub(crate) use self::align::Pair;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ClusterConfig, Learner};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::report::ReplicaRole;
 
 use super::Observed;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
+use catena_proto::floor::Floors;
 use catena_proto::ids::{DiskId, Epoch, Generation, NodeId, SettingsVersion, ShardId};
-use catena_proto::internal::floor::Floors;
-use catena_proto::internal::merge::RetiredShard;
-use catena_proto::internal::quota::Quotas;
 use catena_proto::level::Level;
+use catena_proto::merge::RetiredShard;
+use catena_proto::quota::Quotas;
 use catena_proto::time::Mono;
 
 /// The configs that nodes have returned to this leader, merged.

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::NodeId;
-use catena_proto::internal::reachability::LOST_PEERS_MAX;
 use catena_proto::level::Level;
+use catena_proto::reachability::LOST_PEERS_MAX;
 use catena_proto::report::LinkReport;
 use catena_proto::time::Mono;
 

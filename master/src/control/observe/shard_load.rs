@@ -70,8 +70,8 @@ impl Observed {
 mod tests {
     use catena_proto::config::{ChainPhase, KeyRange};
     use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ShardId};
-    use catena_proto::internal::quota::QuotaUse;
     use catena_proto::level::ProtocolRange;
+    use catena_proto::quota::QuotaUse;
     use catena_proto::report::{NodeOpen, ReplicaReport, ReplicaRole, Report};
 
     use super::*;

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, KeyRange};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::{RETIRED_MAX, RetiredShard};
 use catena_proto::level::Level;
+use catena_proto::merge::{RETIRED_MAX, RetiredShard};
 
 use crate::control::observe::HeldConfigs;
 use crate::state::{SHARD_IDS_SKIPPED, first_key};

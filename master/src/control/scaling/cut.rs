@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
-use catena_composite::internal::divided_key;
+use catena_composite::divided_key;
 use catena_proto::range::KeyRange;
 
 use super::spanning;
@@ -327,7 +327,7 @@ fn separator(lower: &Bytes, upper: &Bytes) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::{Generation, Seal};
+    use catena_composite::{Generation, Seal};
     use catena_proto::load::RequestSpan;
 
     use super::*;

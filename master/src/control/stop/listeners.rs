@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use catena_proto::ids::NodeId;
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 
 use super::StopFacts;
 

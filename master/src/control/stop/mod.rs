@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{Incarnation, MasterId, NodeId, Seq, ShardId};
-use catena_proto::internal::stop::Process;
 use catena_proto::report::ReplicaReport;
+use catena_proto::stop::Process;
 use catena_proto::time::Mono;
 
 pub(crate) use self::history::history_holders;

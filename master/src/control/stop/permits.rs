@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_proto::ids::Incarnation;
-use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
+use catena_proto::stop::Process;
 use catena_proto::time::Mono;
 
 use super::{MasterStanding, StopFacts};

@@ -4,9 +4,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::access::{AccessVersion, Identity};
+use catena_proto::access::{AccessVersion, AccountChange, AccountError, EtcdUsers, Identity};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::accounts::{AccountChange, AccountError, EtcdUsers};
 use catena_proto::level::Level;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::wire;

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::audit;
-use catena_proto::wire;
+use catena_proto::{audit, wire};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tonic::{Request, Response, Status};
 

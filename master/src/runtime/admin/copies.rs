@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use catena_proto::config::ClusterConfig;
+use catena_proto::floor::default_min_copies;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::floor::default_min_copies;
 use catena_proto::redirect::no_such;
 use catena_proto::wire;
 use tonic::{Request, Response, Status};

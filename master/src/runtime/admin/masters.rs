@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use catena_proto::ids::MasterId;
-use catena_proto::internal::stop::Process;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::report::{BOOTSTRAP_INCOMPLETE, MASTER_UNREACHABLE, master_unreachable_detail};
+use catena_proto::stop::Process;
 use catena_proto::wire;
 use tonic::Status;
 

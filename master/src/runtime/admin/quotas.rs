@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use catena_proto::access::Identity;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::keep_together::prefix_length;
-use catena_proto::internal::quota::QuotaChange;
+use catena_proto::keep_together::prefix_length;
+use catena_proto::quota::QuotaChange;
 use catena_proto::wire;
 use catena_security::{AuthMode, Caller};
 use tokio::sync::mpsc;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use catena_proto::access::Identity;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 use catena_proto::{redirect, wire};
 use catena_security::{AuthMode, Caller};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};

@@ -3,16 +3,18 @@
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
-use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
 use catena_proto::redirect::{change_refused, no_such};
+use catena_proto::stop::Process;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 use tonic::Status;
 
 use super::{HasPosition, Plan, PlannedChanges, find_chain, moves};
 use crate::control::recovery::{Recovery, RemainingData};
-use crate::control::{self, Observed};
+use crate::control::{
+    Observed, {self},
+};
 use crate::runtime::audit::OPERATOR_CAUSE;
 use crate::state::{Applied, ChainStep, Change, Command, Controller, MasterState, Removal, WallMs};
 
@@ -302,7 +304,7 @@ mod tests {
     use catena_proto::report::ReplicaReport;
 
     use super::*;
-    use crate::internal::NodeModel;
+    use crate::node_model::NodeModel;
     use crate::state::bootstrap::serving_config;
 
     const CLUSTER: ClusterId = ClusterId::new(7);

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use catena_proto::access::Identity;
 use catena_proto::ids::{MasterId, NodeId};
-use catena_proto::internal::reachability::is_unreachable;
+use catena_proto::reachability::is_unreachable;
 use catena_proto::report::NodeFrame;
 use catena_proto::wire::tunnel_frame::Content;
-use catena_proto::wire::{self, TunnelFrame};
+use catena_proto::wire::{
+    TunnelFrame, {self},
+};
 use catena_security::Caller;
 use futures::StreamExt;
 use futures::stream::BoxStream;

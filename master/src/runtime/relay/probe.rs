@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use catena_proto::ids::NodeId;
 use catena_proto::wire;
-use catena_transport::internal::connect_within;
+use catena_transport::connect_within;
 use tokio::time::timeout;
 
 use crate::control::ProbeOutcome;

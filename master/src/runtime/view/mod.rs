@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::replica_data::ReplicaData;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 
 use self::quotas::QuotaView;
 use super::clock;
 use crate::control::{
-    self, AlarmEvent, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target,
+    AlarmEvent, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target, {self},
 };
 use crate::rollout::RolloutController;
 use crate::state::ledger::Ledger;

@@ -1,8 +1,6 @@
 //! The leader's view of quotas: their use according to the nodes' reports, and their alarms.
 
-use catena_proto::internal::quota::{
-    LimitState, LimitStatus, Measure, PrefixUse, QuotaUse, Quotas, UserUse,
-};
+use catena_proto::quota::{LimitState, LimitStatus, Measure, PrefixUse, QuotaUse, Quotas, UserUse};
 use catena_proto::range::printable;
 use catena_proto::time::Mono;
 use catena_proto::wire;
@@ -90,7 +88,7 @@ fn alarm(status: &LimitStatus<'_>) -> Option<wire::Alarm> {
 
 #[cfg(test)]
 mod tests {
-    use catena_proto::internal::quota::{Policy, PrefixQuota, UserLimit};
+    use catena_proto::quota::{Policy, PrefixQuota, UserLimit};
 
     use super::*;
 

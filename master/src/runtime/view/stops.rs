@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::stop::Process;
+use catena_proto::stop::Process;
 use catena_proto::wire;
 
 use super::LeaderView;

@@ -10,8 +10,8 @@ pub(crate) mod legacy;
 use std::borrow::Cow;
 use std::time::Duration;
 
+use catena_proto::backoff::Backoff;
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::backoff::Backoff;
 use catena_proto::level::Level;
 use catena_proto::limits::CHAIN_MEMBERS_MAX;
 use catena_proto::shared_map::SharedMap;

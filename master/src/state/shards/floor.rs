@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use catena_proto::config::{ConfigPosition, Delta, DeltaItem};
+use catena_proto::floor::Floors;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::floor::Floors;
 use catena_proto::level::Level;
 
 use crate::state::command::{Applied, Change, Command, Refused};

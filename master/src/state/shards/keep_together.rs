@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_proto::internal::ETCD_NAMESPACES;
-use catena_proto::internal::keep_together::{SEPARATOR, WILDCARD, prefix_length};
+use catena_proto::keep_together::{SEPARATOR, WILDCARD, prefix_length};
+use catena_proto::listener_rows::ETCD_NAMESPACES;
 use catena_proto::range::{KeyRange, printable};
 use serde::{Deserialize, Serialize};
 

@@ -6,9 +6,9 @@
 
 use catena_proto::config::{ChainConfig, ChainPhase, DeltaItem, KeyRange};
 use catena_proto::ids::{Epoch, ShardId};
-use catena_proto::internal::ETCD_PREFIX;
-use catena_proto::internal::merge::{MergePlan, RetiredShard};
 use catena_proto::level::Level;
+use catena_proto::listener_rows::ETCD_PREFIX;
+use catena_proto::merge::{MergePlan, RetiredShard};
 use serde::{Deserialize, Serialize};
 
 use super::reconfigure::rule;

@@ -4,7 +4,7 @@
 //! Nothing here changes a chain. The controllers refill the short ones, and shorten the long ones.
 
 use catena_proto::config::{ChainConfig, ChainPhase, DeltaItem};
-use catena_proto::internal::floor::{Floors, default_min_copies};
+use catena_proto::floor::{Floors, default_min_copies};
 use catena_proto::level::Level;
 use catena_proto::limits::CHAIN_MEMBERS_MAX;
 use serde::{Deserialize, Serialize};

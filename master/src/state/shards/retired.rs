@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use catena_proto::config::{ClusterConfig, Delta, DeltaItem};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::{RETIRED_MAX, RetiredShard};
 use catena_proto::level::Level;
+use catena_proto::merge::{RETIRED_MAX, RetiredShard};
 
 use crate::state::MasterState;
 use crate::state::command::{Applied, Command, Refused};

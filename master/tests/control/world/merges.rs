@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
-use catena_proto::internal::merge::MergePlan;
+use catena_proto::merge::MergePlan;
 use catena_proto::report::{ReplicaReport, ReplicaRole};
 
 use super::World;

@@ -1,10 +1,11 @@
 //! The requests of a scenario whether a process may stop.
 
-use catena_master::internal::{MasterStanding, StopDecisions, StopVerdict, may_stop};
+use catena_master::control::stop::{MasterStanding, StopVerdict, may_stop};
+use catena_master::leader::stops::StopDecisions;
 use catena_master::state::Change;
 use catena_proto::ids::NodeId;
-use catena_proto::internal::stop::Process;
 use catena_proto::report::EtcdListener;
+use catena_proto::stop::Process;
 
 use super::World;
 

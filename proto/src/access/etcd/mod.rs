@@ -16,7 +16,7 @@ use bytes::Bytes;
 pub use self::change::EtcdChange;
 use super::accounts::AccountError;
 use super::{AccessTable, Grant, Identity, Name, Rights, Role, User};
-use crate::internal::ETCD_PREFIX;
+use crate::listener_rows::ETCD_PREFIX;
 use crate::range::KeyRange;
 
 /// The name of the role that may use all keys of a namespace, and manage its users.

@@ -6,11 +6,11 @@ use super::{
     Acceptance, Candidate, ChainConfig, ClusterConfig, ConfigError, ConfigPosition, Learner,
     MasterInfo, NodeInfo, Settings, accept_chain,
 };
+use crate::floor::Floors;
 use crate::ids::{ClusterId, Epoch, NodeId, ShardId};
-use crate::internal::floor::Floors;
-use crate::internal::merge::{MergePlan, RetiredShard};
-use crate::internal::quota::Quotas;
 use crate::level::Level;
+use crate::merge::{MergePlan, RetiredShard};
+use crate::quota::Quotas;
 use crate::split_policy::SplitPolicy;
 
 /// One change within a [`Delta`]. Each item is accepted or rejected independently.

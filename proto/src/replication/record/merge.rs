@@ -9,8 +9,8 @@ use super::split::{decode_chain, encode_chain};
 use super::{Group, GroupBuilder, RecordError, put_bytes, put_varint};
 use crate::config::KeyRange;
 use crate::ids::{Epoch, Incarnation, LogTime, Origin, Seq, ShardId};
-use crate::internal::merge::{MergePlan, MergeRecord, SealPosition};
 use crate::limits;
+use crate::merge::{MergePlan, MergeRecord, SealPosition};
 
 const SEAL: [u8; 2] = [0, 1];
 const MERGE: [u8; 2] = [0, 2];

@@ -9,7 +9,7 @@ use super::{
     put_effect, put_varint,
 };
 use crate::ids::Seq;
-use crate::internal::transaction::{RECORD_BYTES_MAX, TransactionPayload, TransactionRecord};
+use crate::transaction::{RECORD_BYTES_MAX, TransactionPayload, TransactionRecord};
 
 impl GroupBuilder {
     /// Like [`Self::push`], for a record of a transaction. Needs level 4.

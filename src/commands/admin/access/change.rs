@@ -5,19 +5,16 @@
 use std::time::Duration;
 
 use catena_client::admin::ClusterView;
-use catena_client::internal::change_account;
-use catena_client::{Cause, Error, Masters};
-use catena_proto::access::{AccessChange, AccessVersion};
-use catena_proto::internal::accounts::AccountChange;
+use catena_client::{Cause, Error, Masters, change_account};
+use catena_proto::access::{AccessChange, AccessVersion, AccountChange};
 use catena_proto::wire::NodeAccessVersion;
 use serde::Serialize;
 
 use super::list_or_dash;
 use super::token::NewToken;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, note};
-use crate::cli::{Global, arguments};
+use crate::cli::{Global, arguments, cluster};
 use crate::commands::admin::progress::Spinner;
 
 /// Interval between updates of the progress line.

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use catena_input::{limits, text};
-use catena_proto::internal::accounts::{AccountChange, Password};
-use catena_security::internal::hash_password;
+use catena_proto::access::{AccountChange, Password};
+use catena_security::hash_password;
 
 use super::change::{Request, WaitFlags};
 use super::name;

@@ -2,7 +2,7 @@
 //! of each backup in a store.
 
 use catena_backup::read::{Backup, ShardSummary};
-use catena_proto::internal::audit;
+use catena_proto::audit;
 use catena_proto::wire::RecordedOperation;
 use serde::Serialize;
 

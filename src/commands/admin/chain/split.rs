@@ -9,12 +9,13 @@ use serde::Serialize;
 
 use super::change::ChainFlags;
 use super::find_chain;
-use super::part::{self, Part};
-use crate::cli::Global;
+use super::part::{
+    Part, {self},
+};
 use crate::cli::change_flags::wait_with_timeout;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{JsonBytes, Output, note};
+use crate::cli::{Global, cluster};
 use crate::commands::admin::progress::Spinner;
 use crate::commands::data::Encoding;
 
@@ -145,7 +146,7 @@ impl Args {
 
 /// Refuses a key within a namespace that etcd clients use, which could never be served again.
 async fn check_etcd_namespace(what: &str, key: &[u8], global: &Global) -> Result<(), Failure> {
-    let Some((prefix, state)) = catena_etcd::internal::namespace_divided_by(key) else {
+    let Some((prefix, state)) = catena_etcd::namespace_divided_by(key) else {
         return Ok(());
     };
     let client = global.connect(Options::single_command()).await?;

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use catena_input::quantity;
 use catena_proto::access::Name;
-use catena_proto::internal::quota::{Policy, QuotaChange};
+use catena_proto::quota::{Policy, QuotaChange};
 use clap::{ArgGroup, Subcommand, ValueEnum};
 
 use crate::cli::exit::Failure;

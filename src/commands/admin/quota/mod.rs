@@ -5,16 +5,15 @@
 mod args;
 
 use catena_client::{Cause, Error};
-use catena_proto::internal::quota::{LimitStatus, Measure, Policy, QuotaChange, Quotas};
+use catena_proto::quota::{LimitStatus, Measure, Policy, QuotaChange, Quotas};
 use catena_proto::wire;
 use serde::Serialize;
 use serde_json::json;
 
 pub(super) use self::args::Command;
-use crate::cli::Global;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Format, JsonBytes, Output, format_bytes, warn};
+use crate::cli::{Global, cluster};
 use crate::commands::data::Encoding;
 
 /// A line of `catena quota list`.

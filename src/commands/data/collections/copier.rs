@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::admin::restore::RestoredRow;
 use catena_client::{Batch, BatchOutcome, Cause, Client, Error, Expect};
-use catena_composite::internal::{Generation, Header, Seal};
-use catena_resp::internal::{Build, seal_of};
+use catena_composite::{Generation, Header, Seal};
+use catena_resp::{Build, seal_of};
 use futures::{StreamExt, stream};
 
 use super::matcher::{Incomplete, Matcher, Role};

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use catena_client::KeyRange;
-use catena_composite::internal::{DATABASE_ROWS, Header, MESSAGE_PREFIX, OWNER_BYTES_MAX, Seal};
+use catena_composite::{DATABASE_ROWS, Header, MESSAGE_PREFIX, OWNER_BYTES_MAX, Seal};
 use catena_proto::range::key_after;
-use catena_resp::internal::SUBSCRIBERS_PREFIX;
+use catena_resp::SUBSCRIBERS_PREFIX;
 
 use crate::cli::output::printable;
 
@@ -153,7 +153,7 @@ impl Matcher {
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::{Extent, Generation, REGISTRY_PREFIX};
+    use catena_composite::{Extent, Generation, REGISTRY_PREFIX};
 
     use super::*;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use catena_client::{Client, KeyRange, ScanRow};
-use catena_composite::internal::{Seal, rows_of};
-use catena_resp::internal::seal_of;
+use catena_composite::{Seal, rows_of};
+use catena_resp::seal_of;
 
 use crate::commands::data::collections::{Incomplete, Matcher, Role};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Client, KeyRange, ScanRange, ScanRow};
-use catena_etcd::internal::DeletedValues;
+use catena_etcd::DeletedValues;
 
 use super::collections::Collections;
 use crate::cli::exit::Failure;

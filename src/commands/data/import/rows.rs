@@ -1,13 +1,15 @@
 //! Detects the format of an import's input, and reads and validates its rows.
 
 use std::collections::BTreeMap;
-use std::io::{self, Chain, Cursor, Read};
+use std::io::{
+    Chain, Cursor, Read, {self},
+};
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::ClusterId;
-use catena_composite::internal::{Seal, may_be_header};
-use catena_etcd::internal::DeletedValues;
+use catena_composite::{Seal, may_be_header};
+use catena_etcd::DeletedValues;
 use catena_input::limits::Limits;
 use catena_input::text::{Decoder, Lines, invalid};
 use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};

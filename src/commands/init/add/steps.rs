@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use catena_proto::internal::floor::REPLICAS_USUAL;
+use catena_proto::floor::REPLICAS_USUAL;
 
 use super::super::files::{ADMIN_ENV, CERTS};
 use super::super::host::Host;

@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
-use catena_jepsen::internal::{Copies, etcd_address, split_keys, zone_of};
+use catena_jepsen::live::copies::Copies;
+use catena_jepsen::live::load::split_keys;
+use catena_jepsen::live::nemesis::zone_of;
 use catena_jepsen::live::secure::Secured;
-use catena_jepsen::live::testbed::{self, Launch, Member, Testbed};
+use catena_jepsen::live::testbed::{
+    Launch, Member, Testbed, etcd_address, {self},
+};
 
 use super::{LiveArgs, REPLICAS, copies, secure, testbed_failed, write_failed};
 use crate::cli::exit::Failure;

@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use catena_jepsen::internal::containment::{self, Measurement};
+use catena_jepsen::live::containment::{
+    Measurement, {self},
+};
 use catena_jepsen::live::testbed::{Sandbox, Testbed};
 
 use super::{LiveArgs, cluster};

@@ -1,6 +1,6 @@
 //! `catena jepsen live --workload copies`: its flags, and the setup of its backup store.
 
-use catena_jepsen::internal::Copies;
+use catena_jepsen::live::copies::Copies;
 use catena_jepsen::live::testbed::Testbed;
 
 use super::{LiveArgs, WorkloadArg};

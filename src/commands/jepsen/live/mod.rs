@@ -14,16 +14,20 @@ use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
 use catena_jepsen::check::report::Verdict;
-use catena_jepsen::internal::{is_on_request, to_elle_history};
+use catena_jepsen::check::to_elle_history;
 use catena_jepsen::live::disks::FaultyDisk;
 use catena_jepsen::live::load::Workload;
 use catena_jepsen::live::nemesis::{FaultContext, Kind, Phase};
 use catena_jepsen::live::outage::Outage;
 use catena_jepsen::live::report;
-use catena_jepsen::live::run::{self, Plan, Progress};
+use catena_jepsen::live::run::{
+    Plan, Progress, {self},
+};
 use catena_jepsen::live::secure::Mode;
 use catena_jepsen::live::summary::Summary;
-use catena_jepsen::live::testbed::{self, Member, Sandbox, Testbed};
+use catena_jepsen::live::testbed::{
+    Member, Sandbox, Testbed, {self},
+};
 
 pub(super) use self::cluster::launches;
 use crate::cli::exit::Failure;
@@ -216,7 +220,7 @@ struct FaultKinds(Vec<Kind>);
 impl FaultKinds {
     fn all() -> Self {
         let kinds = Kind::ALL.iter().copied();
-        Self(kinds.filter(|kind| !is_on_request(*kind)).collect())
+        Self(kinds.filter(|kind| !kind.is_on_request()).collect())
     }
 }
 

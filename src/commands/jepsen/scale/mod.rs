@@ -6,9 +6,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use catena_client::{Error, Masters, ProcessStatus, status_at};
-use catena_jepsen::internal::{ZoneOutage, zone_of};
-use catena_jepsen::live::testbed::{self, Member, Sandbox, Testbed};
-use catena_jepsen::scale::FakeFleet;
+use catena_jepsen::live::nemesis::zone_of;
+use catena_jepsen::live::testbed::{
+    Member, Sandbox, Testbed, {self},
+};
+use catena_jepsen::scale::{FakeFleet, ZoneOutage};
 use catena_master::backup::Backup;
 use catena_master::size::{StateSize, measure};
 use catena_master::state::bootstrap::even_split_keys;

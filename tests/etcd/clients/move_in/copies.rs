@@ -1,6 +1,6 @@
 //! The result of an import from an etcd that has no clients.
 
-use catena_etcd::internal::wire::{LeaseRevokeRequest, MemberListRequest};
+use catena_etcd::wire::{LeaseRevokeRequest, MemberListRequest};
 use catena_testkit::ports;
 use rustix::process::Signal;
 

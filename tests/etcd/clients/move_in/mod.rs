@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use catena_etcd::internal::wire::KeyValue;
+use catena_etcd::wire::KeyValue;
 use catena_testkit::{http, ports, wait_until};
 
 pub(super) use self::switch::Switch;

@@ -1,6 +1,6 @@
 //! Imports that are refused before they change anything, and one that is canceled.
 
-use catena_etcd::internal::wire::CompactionRequest;
+use catena_etcd::wire::CompactionRequest;
 use catena_testkit::ports;
 use rustix::process::Signal;
 use tonic::Code;

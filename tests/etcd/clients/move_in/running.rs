@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_client::admin::restore::{RestoredRow, load_in, session_of};
 use catena_client::{Batch, Cause, Client, Error, Options, Seq};
-use catena_etcd::internal::wire::CompactionRequest;
+use catena_etcd::wire::CompactionRequest;
 use catena_testkit::eventually;
 use rustix::process::Signal;
 use tokio::task::block_in_place;

@@ -17,21 +17,27 @@ use std::io;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread::{
+    JoinHandle, {self},
+};
 use std::time::{Duration, Instant};
 
 use catena_daemon::essential::spawn_thread;
-use catena_platform::internal::ThreadStats;
+use catena_platform::thread::ThreadStats;
 use parking_lot::{FairMutex, Mutex};
 
 use self::policy::{DiskSize, Garbage, ScanCredit};
 use self::step::Step;
 use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
-use super::keys::{self, KeySpan, SAMPLE};
+use super::keys::{
+    KeySpan, SAMPLE, {self},
+};
 use super::sstable::{JobNo, TableInfo};
 use super::state::Storage;
-use super::version::{self, Fragment, SortedRun, Version};
+use super::version::{
+    Fragment, SortedRun, Version, {self},
+};
 
 /// Nice value of the compaction thread, which gives it a tenth of a contended core. With a smaller
 /// share, writers would wait for compaction.

@@ -5,7 +5,9 @@
     reason = "runtime: creates and removes the engine's files"
 )]
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,10 +15,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use catena_proto::config::key_after;
-use catena_table::internal::{self as table, Compression, Value};
+use catena_table::{
+    Compression, Value, {self as table},
+};
 use rustix::process::{Resource, getrlimit};
 
-use super::files::{self, TableFiles};
+use super::files::{
+    TableFiles, {self},
+};
 use super::outline::OutlineBuilder;
 use super::{Format, SsTable, TableInfo, entry_bytes};
 use crate::engine::EngineOptions;

@@ -13,7 +13,9 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use catena_table::internal::{self as table, Compression, HashedKey, Lookup, Part, ResidentFilter};
+use catena_table::{
+    Compression, HashedKey, Lookup, Part, ResidentFilter, {self as table},
+};
 use parking_lot::Mutex;
 
 pub(super) use self::dir::{TableDir, TableOptions};

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::salvage::Salvage;
+use catena_proto::salvage::Salvage;
 
 use super::view::StoreView;
 use super::{StoreEngine, put_row, span_of, walk_prefix};

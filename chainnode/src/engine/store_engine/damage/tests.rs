@@ -8,7 +8,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use catena_proto::ids::LogTime;
-use catena_proto::internal::salvage::DAMAGED_RANGES_MAX;
+use catena_proto::salvage::DAMAGED_RANGES_MAX;
 use tempfile::TempDir;
 
 use super::*;

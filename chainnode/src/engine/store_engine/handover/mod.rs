@@ -9,12 +9,14 @@ use std::ops::ControlFlow;
 use bytes::{Buf, BufMut, Bytes};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, ShardId};
-use catena_proto::internal::merge::MergeRecord;
+use catena_proto::merge::MergeRecord;
 
 use super::expiry_index::{CHUNK_ENTRIES, ENTRIES_MAX, Entry, Index, advance, version_of};
 use super::shifts::Shift;
 use super::{StoreEngine, span_of, walk_prefix};
-use crate::engine::meta::{self, MetaKey};
+use crate::engine::meta::{
+    MetaKey, {self},
+};
 use crate::engine::store::{ChangeList, Reads, Space, Store};
 use crate::engine::{EngineError, ExpiryPosition};
 

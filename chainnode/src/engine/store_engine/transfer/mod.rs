@@ -11,11 +11,13 @@ use std::ops::ControlFlow;
 use bytes::BytesMut;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::packed_rows::PackedRows;
+use catena_proto::packed_rows::PackedRows;
 
 use super::view::StoreView;
 use super::{StoreEngine, put_expiry_entry, put_progress, span_of};
-use crate::engine::packed::{self, RowPacker};
+use crate::engine::packed::{
+    RowPacker, {self},
+};
 use crate::engine::store::{ChangeList, Reads, Space, Store};
 use crate::engine::{Engine, EngineError, Progress, blocking, rows};
 

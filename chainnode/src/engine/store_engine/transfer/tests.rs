@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::level::Level;
 use catena_proto::rng::Rng;
-use catena_table::internal::Value;
+use catena_table::Value;
 use tempfile::TempDir;
 
 use super::*;

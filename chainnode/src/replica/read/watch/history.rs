@@ -8,7 +8,7 @@
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
-use catena_proto::internal::merge::MergeRecord;
+use catena_proto::merge::MergeRecord;
 use catena_proto::record::Group;
 use catena_proto::watch::WatchPosition;
 

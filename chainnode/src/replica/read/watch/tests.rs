@@ -2,7 +2,7 @@
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member};
 use catena_proto::ids::{DiskId, Incarnation, LogTime, NodeId, Origin};
-use catena_proto::internal::merge::{MergeRecord, SealPosition};
+use catena_proto::merge::{MergeRecord, SealPosition};
 use catena_proto::op::Outcome;
 use catena_proto::record::{Effect, GroupBuilder, Record, SessionChange};
 

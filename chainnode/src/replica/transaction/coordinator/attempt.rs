@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::Origin;
-use catena_proto::internal::transaction::{
-    AttemptId, PreparePart, Transaction, TransactionBody, Verdict, Vote,
-};
 use catena_proto::op::{Command, RequestId};
 use catena_proto::range::printable;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{
+    AttemptId, PreparePart, Transaction, TransactionBody, Verdict, Vote,
+};
 
 use super::obstacles::Obstacle;
 use super::parts::Part;

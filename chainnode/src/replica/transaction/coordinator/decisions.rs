@@ -4,13 +4,13 @@
 use bytes::Bytes;
 
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::transaction::{
-    AttemptId, Branch, BranchResult, DECISION_BYTES_MAX, Decision, Prepared, TransactionBody,
-    TransactionRecord, Verdict, Vote,
-};
 use catena_proto::op::{Found, Outcome};
 use catena_proto::record::{Effects, Record};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{
+    AttemptId, Branch, BranchResult, DECISION_BYTES_MAX, Decision, Prepared, TransactionBody,
+    TransactionRecord, Verdict, Vote,
+};
 
 use super::attempt::{Attempt, Progress};
 use super::parts::Part;

@@ -13,12 +13,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::internal::transaction::{
-    AttemptId, SHARDS_AT_LEVEL_4_MAX, SHARDS_MAX, Transaction, Vote,
-};
 use catena_proto::level::Level;
 use catena_proto::limits;
+use catena_proto::limits::batch_overhead_bytes;
+use catena_proto::transaction::{AttemptId, SHARDS_AT_LEVEL_4_MAX, SHARDS_MAX, Transaction, Vote};
 
 use catena_proto::time::Mono;
 

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{self, Queueing, Turn};
 use catena_proto::time::Mono;
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::{
+    Queueing, Turn, {self},
+};
 
 use crate::replica::transaction::io::TransactionInput;
 

@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::{
-    AttemptId, Decision, LogPosition, TransactionBody, Verdict,
-};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{AttemptId, Decision, LogPosition, TransactionBody, Verdict};
 
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::transaction::io::TransactionOutput;

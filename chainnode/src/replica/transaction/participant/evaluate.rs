@@ -7,9 +7,9 @@ use bytes::Bytes;
 use catena_proto::batch::Batch;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{FailedCondition, Transaction};
 use catena_proto::op::Row;
 use catena_proto::record::Effects;
+use catena_proto::transaction::{FailedCondition, Transaction};
 
 use crate::replica::transaction::io::Rows;
 use crate::replica::write::batch::{RecordContext, change_all, first_failed, read};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::TransactionBody;
 use catena_proto::time::Mono;
+use catena_proto::transaction::TransactionBody;
 
 use super::{PREPARE_WAIT, REPEAT_EVERY};
 use crate::replica::mutant::ActiveMutant;

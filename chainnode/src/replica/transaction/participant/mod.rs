@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use catena_proto::internal::transaction::{
+use catena_proto::level::Level;
+use catena_proto::record::Effects;
+use catena_proto::transaction::{
     AttemptId, BranchResult, FailedCondition, LockMode, LockSet, Prepare, PreparePart, Prepared,
     RECORD_BYTES_MAX, TransactionBody, TransactionRecord, Verdict, Vote,
 };
-use catena_proto::level::Level;
-use catena_proto::record::Effects;
 
 use self::evaluate::Evaluation;
 use super::Transactions;

@@ -3,11 +3,11 @@
 //! This module changes nothing. `waiting` acts on its results.
 
 use bytes::Bytes;
-use catena_proto::internal::transaction::{LockSet, batch_of};
-use catena_proto::internal::turn::concerns_turn;
 use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{LockSet, batch_of};
+use catena_proto::turn::concerns_turn;
 
 use super::{Blocker, Queue, Rank, Waiter, Work};
 use crate::replica::epoch::in_force::InForce;

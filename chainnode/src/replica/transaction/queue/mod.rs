@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{LockMode, LockSet, PreparePart};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{LockMode, LockSet, PreparePart};
 
 use super::io::{Rows, Sender};
 use super::lock_index::{LockIndex, exclusive_locks};

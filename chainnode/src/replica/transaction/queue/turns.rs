@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::internal::transaction::{LockSet, Transaction};
-use catena_proto::internal::turn::{RENEWED_HOLD_MAX, ROW_BYTES_MAX, Token, TurnRequest};
+use catena_proto::transaction::{LockSet, Transaction};
+use catena_proto::turn::{RENEWED_HOLD_MAX, ROW_BYTES_MAX, Token, TurnRequest};
 
 use catena_proto::op::{Expect, Found};
 use catena_proto::range::KeyRange;

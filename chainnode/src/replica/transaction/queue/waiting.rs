@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{LockMode, LockSet, PreparePart, Vote};
-use catena_proto::internal::turn::{GrantRequest, Token, TurnRequest};
 use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
+use catena_proto::transaction::{LockMode, LockSet, PreparePart, Vote};
+use catena_proto::turn::{GrantRequest, Token, TurnRequest};
 
 use super::conflicts::Conflicts;
 use super::ranks::Ranks;

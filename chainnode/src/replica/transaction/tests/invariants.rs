@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 use catena_proto::ids::{Incarnation, Seq, ShardId};
-use catena_proto::internal::transaction::{LockSet, TransactionPayload, TransactionRecord};
 use catena_proto::time::Mono;
+use catena_proto::transaction::{LockSet, TransactionPayload, TransactionRecord};
 
 use super::{OTHER, play, two_shards};
 use crate::replica::transaction::io::TransactionOutput;

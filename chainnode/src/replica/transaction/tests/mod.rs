@@ -6,11 +6,9 @@ mod slow_disks;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::internal::transaction::{
-    AttemptId, PreparePart, TransactionBody, TransactionMessage,
-};
-use catena_proto::internal::turn::{GrantRequest, Turn};
 use catena_proto::op::{Command, Outcome};
+use catena_proto::transaction::{AttemptId, PreparePart, TransactionBody, TransactionMessage};
+use catena_proto::turn::{GrantRequest, Turn};
 
 use super::io::TransactionInput;
 use super::queue::Work;

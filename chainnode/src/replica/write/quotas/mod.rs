@@ -5,9 +5,9 @@
 mod tests;
 
 use catena_proto::access::RESP_INTERNAL_PREFIX;
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::Reserve;
 use catena_proto::op::Command;
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::Reserve;
 
 use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use catena_proto::ids::{NodeId, RequestNo, SlotNo};
-use catena_proto::internal::quota::Policy;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
+use catena_proto::quota::Policy;
 use catena_proto::range::KeyRange;
 
 use crate::quota::messages::Report;

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::turn::concerns_turn;
 use catena_proto::time::Mono;
-use catena_shares::internal::{Demand, FairQueue, Party, REQUEST_COST, Share};
+use catena_proto::turn::concerns_turn;
+use catena_shares::{Demand, FairQueue, Party, REQUEST_COST, Share};
 
 use self::size::{CONTENDED_COST_MIN, WindowSize};
 use crate::replica::{Backlog, Refusal, Reply, Submission};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use catena_proto::time::Mono;
-use catena_shares::internal::REQUEST_COST;
+use catena_shares::REQUEST_COST;
 
 /// The smallest window beside a light client. So few writes commit about as fast as one.
 pub(super) const CONTENDED_COST_MIN: usize = 64 * REQUEST_COST;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use catena_proto::op::{Command, WriteOp};
-use catena_shares::internal::FairBudget;
+use catena_shares::FairBudget;
 
 use super::*;
 use crate::replica::{ReplyTo, Request};

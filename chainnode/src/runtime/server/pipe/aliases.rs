@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use catena_proto::call::{CallResponse, StaleBound};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::RETIRED_MAX;
 use catena_proto::level::Level;
+use catena_proto::merge::RETIRED_MAX;
 use catena_proto::wire;
 
 use crate::runtime::state::topology::Topology;

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use catena_proto::call::{CallId, CallResponse};
 use catena_proto::conversion::frames::Route;
-use catena_shares::internal::REQUEST_COST;
+use catena_shares::REQUEST_COST;
 
 use super::tally::Ticket;
 use super::{Connection, Get};

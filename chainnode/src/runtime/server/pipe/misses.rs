@@ -10,7 +10,7 @@ use catena_proto::ids::ShardId;
 use catena_proto::limits;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

@@ -10,7 +10,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::limits::{PIPE_FRAME_BYTES_MAX, SCANS_PER_NODE_MAX};
 use catena_proto::time::Mono;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use tokio::task::JoinSet;
 
 use super::tally::Ticket;

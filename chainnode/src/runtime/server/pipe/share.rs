@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 
 use catena_proto::ids::ShardId;
-use catena_shares::internal::{Demand, REQUEST_COST};
+use catena_shares::{Demand, REQUEST_COST};
 
 use super::Connection;
 use crate::replica::{Refusal, Submission};

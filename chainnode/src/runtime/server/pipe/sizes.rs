@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use catena_proto::call::CallResponse;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::turn::Granted;
 use catena_proto::limits;
+use catena_proto::turn::Granted;
 
 use super::{RESPONSE_OVERHEAD_BYTES, scans};
 use crate::runtime::server::unary::large_keys::LargeKeys;

@@ -15,7 +15,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 use catena_proto::wire;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use prost::Message;

@@ -1,12 +1,11 @@
 //! The caller and the deadline of a `Kv` call, which stay with it when it is forwarded.
 
 use catena_proto::access::SessionOwner;
-use catena_proto::call::ROUTE_EPOCH_METADATA;
+use catena_proto::call::{POSITIONS_METADATA, ROUTE_EPOCH_METADATA};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::Epoch;
-use catena_proto::internal::POSITIONS_METADATA;
-use catena_proto::internal::turn::NO_WAIT_METADATA;
 use catena_proto::time::Mono;
+use catena_proto::turn::NO_WAIT_METADATA;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, ShardId};
-use catena_proto::internal::refusal_marks;
+use catena_proto::refusal_marks;
 use catena_proto::time::Mono;
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 use catena_proto::call::{RoutesCall, RoutesPage};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::SHARD_STARTS_MAX;
+use catena_proto::limits::SHARD_STARTS_MAX;
 use catena_proto::{limits, wire};
 use tonic::Status;
 

@@ -3,8 +3,8 @@
 
 use catena_proto::call::Header;
 use catena_proto::config::{ChainConfig, KeyRange};
-use catena_proto::internal::turn::{GrantRequest, Granted, Turn};
 use catena_proto::op::{Command, Outcome};
+use catena_proto::turn::{GrantRequest, Granted, Turn};
 use catena_proto::wire;
 use prost::Message;
 use tonic::{Request, Response, Status};

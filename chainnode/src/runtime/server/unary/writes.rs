@@ -6,9 +6,9 @@ use catena_proto::call::Header;
 use catena_proto::config::ChainConfig;
 use catena_proto::conversion::ParseError;
 use catena_proto::conversion::write::WriteOrBatch;
-use catena_proto::internal::batch_overhead_bytes;
-use catena_proto::internal::transaction::batch_of;
+use catena_proto::limits::batch_overhead_bytes;
 use catena_proto::op::{Command, RequestId};
+use catena_proto::transaction::batch_of;
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
 

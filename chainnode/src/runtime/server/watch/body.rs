@@ -11,13 +11,15 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use catena_proto::errors::Refusal;
 use catena_proto::wire;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use futures::StreamExt;
 use http_body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codegen::http::{self, HeaderMap};
+use tonic::codegen::http::{
+    HeaderMap, {self},
+};
 use tonic::{Response, Status};
 
 use super::WatchStream;

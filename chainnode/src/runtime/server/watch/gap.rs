@@ -6,7 +6,7 @@ use catena_proto::call::StaleBound;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::watch::WatchPosition;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 
 use crate::replica::{WatchEnd, WatchGap};
 use crate::runtime::base::clock;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::record::Group;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 
 use crate::replica::{LogCandidate, LogSearch, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;

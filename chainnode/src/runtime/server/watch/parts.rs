@@ -11,8 +11,8 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::RETIRED_MAX;
-use catena_proto::internal::seams::{ENDED, Joined, Stream};
+use catena_proto::merge::RETIRED_MAX;
+use catena_proto::seams::{ENDED, Joined, Stream};
 use catena_proto::watch::{WatchBatch, WatchFrom, WatchPosition};
 use catena_proto::wire;
 

@@ -12,13 +12,15 @@ use catena_proto::ids::NodeId;
 use catena_proto::limits::{UNARY_BYTES_MAX, WATCH_SILENCE_MAX};
 use catena_proto::watch::{WatchCall, WatchFrom};
 use catena_proto::wire;
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use http_body::{Body as _, Frame};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{self, HeaderMap, HeaderValue, header};
+use tonic::codegen::http::{
+    HeaderMap, HeaderValue, header, {self},
+};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Status};

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use catena_shares::internal::Party;
+use catena_shares::Party;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

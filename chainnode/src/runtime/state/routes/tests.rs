@@ -2,7 +2,7 @@
 
 use catena_proto::config::ChainPhase;
 use catena_proto::ids::{ClusterId, ConfigVersion, Epoch};
-use catena_proto::internal::merge::RetiredShard;
+use catena_proto::merge::RetiredShard;
 
 use super::*;
 

@@ -6,8 +6,8 @@
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::message::StateRow;
+use catena_proto::packed_rows::PackedRows;
 
 use super::ApplyThread;
 use crate::engine::range_set::RangeSet;

@@ -4,7 +4,7 @@
 //! retired shard, a restore refuses to end within that shard's log, so no dependency has to prevent
 //! that.
 
-use catena_backup::internal::is_forgotten;
+use catena_backup::is_forgotten;
 use catena_proto::ids::{Seq, ShardId};
 
 use super::ApplyThread;

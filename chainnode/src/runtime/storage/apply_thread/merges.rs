@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::merge::MergeRecord;
+use catena_proto::merge::MergeRecord;
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 

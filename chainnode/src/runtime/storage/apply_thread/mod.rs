@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_composite::internal::DATABASE_ROWS;
+use catena_composite::DATABASE_ROWS;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use catena_proto::time::Mono;
@@ -34,7 +34,9 @@ use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use super::staged_files::StagedFiles;
 use crate::engine::{Batch, EngineError, Progress, RowChange, StoredRow, index_gc};
-use crate::replica::{self, Apply, Input};
+use crate::replica::{
+    Apply, Input, {self},
+};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
 use crate::runtime::base::metrics::Metrics;

@@ -5,11 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq, SessionId, SlotNo};
-use catena_proto::internal::transaction::{
-    Dependencies, OpenRecord, TransactionPayload, TransactionRecord,
-};
 use catena_proto::message::SessionState;
 use catena_proto::record::{Header, SessionChange};
+use catena_proto::transaction::{Dependencies, OpenRecord, TransactionPayload, TransactionRecord};
 use foldhash::fast::FixedState;
 
 use crate::engine::{SessionRowChange, SlotRow};

@@ -5,11 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::{
-    AttemptId, Decision, LockMode, LockSet, Prepare, Verdict,
-};
 use catena_proto::op::RequestId;
 use catena_proto::record::Effect;
+use catena_proto::transaction::{AttemptId, Decision, LockMode, LockSet, Prepare, Verdict};
 
 use crate::sim::checks::oracle::Violation;
 

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::{Transaction, TransactionRecord};
 use catena_proto::op::{Command, Outcome, RequestId};
+use catena_proto::transaction::{Transaction, TransactionRecord};
 
 use self::locks::Locks;
 use self::stamps::Stamps;

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::is_stamp;
 use catena_proto::op::{Expect, Found, Outcome};
 use catena_proto::record::{Effect, NewValue};
+use catena_proto::transaction::Transaction;
+use catena_proto::turn::is_stamp;
 
 /// A value and its version, which is zero between a decision and its resolve.
 type Versioned = (Bytes, Seq);

@@ -1,10 +1,10 @@
 //! Merges of the model's shards, and the events that undo them.
 
 use catena_proto::ids::{ConfigVersion, Epoch, LogTime, Origin, Seq, ShardId};
-use catena_proto::internal::merge::{MergePlan, MergeRecord, RetiredShard, SealPosition};
-use catena_proto::internal::transaction::{Dependencies, TransactionRecord};
+use catena_proto::merge::{MergePlan, MergeRecord, RetiredShard, SealPosition};
 use catena_proto::record::{Group, GroupBuilder, ORIGIN_NONE};
 use catena_proto::shared_map::SharedMap;
+use catena_proto::transaction::{Dependencies, TransactionRecord};
 
 use super::{SHARD, Shard, State, World};
 

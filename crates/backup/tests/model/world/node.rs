@@ -6,9 +6,9 @@ use catena_backup::Metadata;
 use catena_backup::ship::{LogReadError, OpenRecords, ReplicaState, RowPage, Source};
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::message::StateRow;
 use catena_proto::record::Group;
+use catena_proto::transaction::OpenRecord;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::transaction::{
-    AttemptId, Branch, Decision, LockMode, LockSet, LogPosition, Prepare, TransactionPayload,
-    TransactionRecord, Verdict,
-};
 use catena_proto::message::StateRow;
 use catena_proto::op::Outcome;
 use catena_proto::record::{
     Effect, Effects, GroupBuilder, NewValue, ORIGIN_NONE, Record, SessionChange,
+};
+use catena_proto::transaction::{
+    AttemptId, Branch, Decision, LockMode, LockSet, LogPosition, Prepare, TransactionPayload,
+    TransactionRecord, Verdict,
 };
 
 use super::{SHARD, World};

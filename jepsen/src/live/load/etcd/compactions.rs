@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_etcd::internal::wire::CompactionRequest;
-use catena_etcd::internal::wire::kv_client::KvClient;
+use catena_etcd::wire::CompactionRequest;
+use catena_etcd::wire::kv_client::KvClient;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_client::Channel;
-use catena_etcd::internal::wire;
+use catena_etcd::wire;
 use tonic::Status;
 use wire::compare::{CompareResult, CompareTarget, TargetUnion};
 use wire::event::EventType;

@@ -1,7 +1,7 @@
 //! Clients that hold leases, renew them around their deadlines, and use them after their end.
 
 use catena_client::Channel;
-use catena_etcd::internal::wire;
+use catena_etcd::wire;
 use tonic::Status;
 use wire::lease_client::LeaseClient;
 

@@ -219,7 +219,7 @@ impl Clients {
 
 #[cfg(test)]
 mod tests {
-    use catena_etcd::internal::namespace_divided_by;
+    use catena_etcd::namespace_divided_by;
 
     use super::*;
 

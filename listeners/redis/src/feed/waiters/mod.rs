@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_client::{KeyChange, WatchEvent};
-use catena_composite::internal::Seal;
+use catena_composite::Seal;
 
 use self::line::{Line, State};
 use super::{Feed, Mailbox, Scope, WatchHandle};

@@ -3,10 +3,12 @@
 use std::mem::take;
 
 use bytes::Bytes;
-use catena_client::internal::{Claim, no_wait, retry_for, settle_for, use_reserve};
-use catena_client::{Batch, BatchOutcome, Cause, Error, Expect, Seq};
+use catena_client::{
+    Batch, BatchOutcome, Cause, Claim, Error, Expect, Seq, no_wait, retry_for, settle_for,
+    use_reserve,
+};
 use catena_proto::batch::{Change, ChangeOp, Condition};
-use catena_proto::internal::turn::is_stamp;
+use catena_proto::turn::is_stamp;
 
 use super::step::Rerun;
 use super::{Attempt, Transaction};

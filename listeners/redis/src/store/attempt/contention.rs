@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use catena_client::internal::{Claim, Contender, Turn};
-use catena_client::{Batch, Client};
-use catena_proto::internal::turn::RENEWED_HOLD_MAX;
+use catena_client::{Batch, Claim, Client, Contender, Turn};
+use catena_proto::turn::RENEWED_HOLD_MAX;
 use tokio::time::Instant;
 
 /// Groups of a lane that take a turn at once, after one has met another writer.

@@ -7,8 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_client::internal::get_at_once;
-use catena_client::{Client, Value};
+use catena_client::{Client, Value, get_at_once};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 

@@ -16,10 +16,9 @@ mod turn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::Reserve;
-use catena_client::{Cause, Client, Error};
-use catena_composite::internal::MESSAGE_PREFIX;
-use catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX;
+use catena_client::{Cause, Client, Error, Reserve};
+use catena_composite::MESSAGE_PREFIX;
+use catena_proto::transaction::SHARDS_AT_LEVEL_4_MAX;
 use tokio::time::Instant;
 
 use self::contention::Contention;
@@ -35,7 +34,9 @@ use crate::collection::Refusal;
 use crate::commands::{Cancellation, quoted};
 use crate::reply::Reply;
 use crate::transaction::events::is_notification_row;
-use crate::transaction::{self, Rows, Run, Space, Unit, Void};
+use crate::transaction::{
+    Rows, Run, Space, Unit, Void, {self},
+};
 
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);

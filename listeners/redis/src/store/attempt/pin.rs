@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::KeyRange;
-use catena_client::internal::{Claim, Contender, Turn};
+use catena_client::{Claim, Contender, KeyRange, Turn};
 use tokio::time::Instant;
 
 use super::{GRACE, Transaction};

@@ -1,6 +1,6 @@
 //! The reserve that a transaction asks for after a refusal for space, and the units that get none.
 
-use catena_client::internal::Reserve;
+use catena_client::Reserve;
 
 use super::Transaction;
 use super::step::Room;

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_client::Seq;
-use catena_client::internal::stamp;
-use catena_proto::internal::turn::is_stamp;
+use catena_client::{Seq, stamp};
+use catena_proto::turn::is_stamp;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 

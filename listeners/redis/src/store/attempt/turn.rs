@@ -1,7 +1,7 @@
 //! The start of an attempt on contended rows: its turn at the head, which delivers those rows.
 
 use bytes::Bytes;
-use catena_client::internal::Claim;
+use catena_client::Claim;
 use tokio::time::Instant;
 
 use super::{GRACE, Transaction};

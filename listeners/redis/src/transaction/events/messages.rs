@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
-use catena_composite::internal::{Generation, MESSAGE_PREFIX, Seal};
+use catena_composite::{Generation, MESSAGE_PREFIX, Seal};
 use catena_proto::limits::VALUE_BYTES_MAX;
 
 use super::{put_field, take_field};

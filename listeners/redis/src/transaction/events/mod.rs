@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_composite::internal::{Generation, MESSAGE_PREFIX, Seal};
+use catena_composite::{Generation, MESSAGE_PREFIX, Seal};
 use catena_proto::batch::{Change, ChangeOp};
 
 pub(crate) use self::messages::{

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes};
-use catena_composite::internal::{Generation, Seal};
+use catena_composite::{Generation, Seal};
 use catena_proto::limits::KEY_BYTES_MAX;
 
 use super::{put_field, take_field};

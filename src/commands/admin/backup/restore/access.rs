@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use catena_proto::access::{AccessChange, AccessTable, Name, User};
-use catena_proto::internal::accounts::{AccountChange, Accounts};
+use catena_proto::access::{AccessChange, AccessTable, AccountChange, Accounts, Name, User};
 use catena_proto::level::Level;
 use catena_proto::wire;
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use catena_client::{Client, Expect, ScanRange, Swap};
-use catena_proto::internal::RESTORE_KEY;
-use catena_resp::internal::seal_of;
+use catena_proto::listener_rows::RESTORE_KEY;
+use catena_resp::seal_of;
 use tokio::time::sleep;
 
 use super::load::NOT_EMPTY;

@@ -1,9 +1,12 @@
 //! Loads a backup's rows into an empty cluster, with their old versions.
 
-use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
+use catena_client::admin::restore::{
+    OperationRecord, RestoredRow, {self},
+};
 use catena_client::{KeyRange, ScanRange, Seq};
+use catena_proto::audit;
 use catena_proto::config::key_after;
-use catena_proto::internal::{VERSION_MARGIN, audit};
+use catena_proto::limits::VERSION_MARGIN;
 use catena_proto::wire::OperationKind;
 use futures::TryStreamExt;
 

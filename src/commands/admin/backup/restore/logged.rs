@@ -3,9 +3,8 @@
 //! An event has no field for the outcome of a restore. The masters of every release store it in the
 //! cause, so that text is parsed here and nowhere else.
 
-use catena_proto::internal::audit;
 use catena_proto::range::KeyRange;
-use catena_proto::wire;
+use catena_proto::{audit, wire};
 
 /// A restore of keys that the event log records.
 pub(super) struct LoggedRestore {

@@ -6,12 +6,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::change_account;
-use catena_client::{Cause, Error, Masters, SecurityFailure};
+use catena_client::{Cause, Error, Masters, SecurityFailure, change_account};
 use catena_master::state::SCALING;
 use catena_master::state::keep_together::REDIS_DATABASES;
-use catena_proto::access::{AccessChange, AccessTable};
-use catena_proto::internal::accounts::{AccountChange, Accounts};
+use catena_proto::access::{AccessChange, AccessTable, AccountChange, Accounts};
 use catena_proto::level::Level;
 use catena_proto::split_policy::{SplitPolicy, is_hot_by_capacity};
 use catena_proto::wire;

@@ -19,12 +19,12 @@ use catena_backup::BackupStore;
 use catena_backup::read::Backup;
 use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
-use catena_composite::internal::Seal;
-use catena_etcd::internal::{parse_namespace, row_of_key};
+use catena_composite::Seal;
+use catena_etcd::{parse_namespace, row_of_key};
+use catena_proto::access::ETCD_NAMESPACE_DEFAULT;
 use catena_proto::ids::{ClusterId, Seq};
-use catena_proto::internal::accounts::ETCD_NAMESPACE_DEFAULT;
 use catena_proto::limits::VERSION_FLOOR_MAX;
-use catena_resp::internal::database_prefix;
+use catena_resp::database_prefix;
 use futures::{StreamExt, stream};
 use tokio::sync::mpsc;
 
@@ -40,7 +40,9 @@ use crate::commands::admin::timestamp;
 use crate::commands::admin::version_floor::VersionFloor;
 use crate::commands::data::Encoding;
 use crate::commands::data::claims::Skipped;
-use crate::commands::data::collections::{self, Copied};
+use crate::commands::data::collections::{
+    Copied, {self},
+};
 use crate::commands::data::dump::Destination;
 use crate::commands::data::room::{EvictionArgs, Room};
 

@@ -6,9 +6,11 @@
 
 use std::time::Duration;
 
-use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
+use catena_client::admin::restore::{
+    OperationRecord, RestoredRow, {self},
+};
 use catena_client::{Batch, BatchOutcome, Error, Expect};
-use catena_etcd::internal::finish_deletions;
+use catena_etcd::finish_deletions;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Job;

@@ -1,14 +1,13 @@
 //! Restores a backup's quotas. They come after its rows, which they could refuse or evict: a prefix
 //! may have been over its quota at that time.
 
-use catena_proto::internal::quota::{QuotaChange, Quotas};
+use catena_proto::quota::{QuotaChange, Quotas};
 
 use super::report::Report;
 use super::rows::RowSource;
 use super::{Args, Job};
-use crate::cli::Global;
-use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::{Global, cluster};
 use crate::commands::admin::quota;
 use crate::commands::data::room::Room;
 

@@ -5,13 +5,12 @@ use std::future::ready;
 use std::time::Duration;
 
 use catena_backup::BackupError;
-use catena_backup::internal::{SHARDS_AT_ONCE, first_key, may_divide_batches};
-use catena_backup::read::{Backup, Plan, Rows, ShardPlan};
+use catena_backup::read::{Backup, Plan, Rows, SHARDS_AT_ONCE, ShardPlan};
 use catena_client::KeyRange;
 use catena_client::admin::restore::RestoredRow;
-use catena_composite::internal::{DATABASE_ROWS, Seal, divided_key};
+use catena_composite::{DATABASE_ROWS, Seal, divided_key};
 use catena_daemon::clock::wall_ms;
-use catena_etcd::internal::DeletedValues;
+use catena_etcd::DeletedValues;
 use catena_proto::ids::ClusterId;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -80,7 +79,7 @@ impl<'a> RowSource<'a> {
         let runs = self
             .plan
             .shards
-            .chunk_by(|_, next| divided_key(first_key(next)).is_some());
+            .chunk_by(|_, next| divided_key(&next.range.start).is_some());
         let runs = runs
             .enumerate()
             .map(|(number, shards)| self.run(number, shards, 1));
@@ -92,7 +91,7 @@ impl<'a> RowSource<'a> {
     fn run(self, number: usize, shards: &[ShardPlan], at_once: usize) -> Runs<'a> {
         let pairs = shards
             .windows(2)
-            .map(|pair| may_divide_batches(&pair[0], &pair[1]));
+            .map(|pair| pair[0].may_divide_batches(&pair[1]));
         let shards = Vec::from_iter(shards.iter().cloned().zip(pairs.chain([true])));
         stream::iter(shards)
             .map(move |(shard, is_end)| ready((self.backup.rows(shard), is_end)))

@@ -22,7 +22,7 @@ use std::panic::catch_unwind;
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
-use catena_proto::internal::merge::{MergeRecord, SealPosition};
+use catena_proto::merge::{MergeRecord, SealPosition};
 use catena_proto::record::ORIGIN_NONE;
 use catena_proto::rng::Rng;
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::merge::MergeRecord;
+use catena_proto::merge::MergeRecord;
 use catena_proto::rng::Rng;
 use tempfile::TempDir;
 

@@ -8,7 +8,7 @@ use super::{
     QUOTA_BYTES_MIN, Quotas, USER_LIMITS_MAX, UserLimit,
 };
 use crate::access::{Name, RESP_INTERNAL_PREFIX};
-use crate::internal::ETCD_PREFIX;
+use crate::listener_rows::ETCD_PREFIX;
 use crate::range::printable;
 
 /// The largest limit. JSON numbers hold it exactly, and small multiples of it do not overflow.

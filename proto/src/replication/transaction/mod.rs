@@ -12,11 +12,11 @@ use bytes::Bytes;
 use crate::batch::{Batch, BatchError};
 use crate::call::Header;
 use crate::ids::{Epoch, Origin, Seq, ShardId};
-use crate::internal::batch_overhead_bytes;
-use crate::internal::turn::{Queueing, Reserve, Turn};
 use crate::limits;
+use crate::limits::batch_overhead_bytes;
 use crate::op::{Command, RequestId};
 use crate::range::KeyRange;
+use crate::turn::{Queueing, Reserve, Turn};
 
 pub use self::message::{
     BranchResult, FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::ETCD_NAMESPACES;
+use crate::listener_rows::ETCD_NAMESPACES;
 
 /// The end of a path segment.
 pub const SEPARATOR: u8 = b'/';

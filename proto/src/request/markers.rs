@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::transaction::Transaction;
-use super::turn::Queueing;
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::op::{Command, Expect};
+use crate::transaction::Transaction;
+use crate::turn::Queueing;
 
 /// Declares the puts of `batch` to be markers. Its last condition is then that `absent_key` is absent.
 pub fn declare(batch: &mut Batch, absent_key: Bytes) {

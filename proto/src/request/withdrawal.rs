@@ -6,9 +6,9 @@
 
 use bytes::Bytes;
 
-use super::transaction::Transaction;
 use crate::batch::{Batch, Condition};
 use crate::op::{Command, Expect, Outcome};
+use crate::transaction::Transaction;
 
 const CONTRADICTION: [Expect; 2] = [Expect::Absent, Expect::Present];
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::quota::PrefixQuota;
 use crate::access::Name;
+use crate::quota::PrefixQuota;
 
 /// The quota of a prefix, and its use in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

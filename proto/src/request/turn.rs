@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::transaction::{LockMode, LockSet};
 use crate::access::Rights;
 use crate::config::key_after;
 use crate::ids::Seq;
 use crate::op::{Command, Found};
 use crate::range::KeyRange;
+use crate::transaction::{LockMode, LockSet};
 
 /// The shortest time for which a turn is held. It covers a round trip on a busy machine.
 pub const HOLD_MIN: Duration = Duration::from_millis(100);

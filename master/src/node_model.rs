@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Learner};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
-use catena_proto::internal::quota::QuotaUse;
 use catena_proto::level::ProtocolRange;
+use catena_proto::quota::QuotaUse;
 use catena_proto::report::{
     LinkReport, NodeOpen, PeerLatency, ReplicaReport, ReplicaRole, Report, SettingsReport,
 };

@@ -1,10 +1,8 @@
-//! Items that other crates of the workspace need. They may change in any release.
+//! The CPU time that a thread has used, and has waited for.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
-
-pub use crate::cpu_quota::{available_cores, throttled_periods};
 
 /// The scheduler's statistics of one thread, which any thread can read.
 #[derive(Debug)]
