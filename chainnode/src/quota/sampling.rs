@@ -80,8 +80,8 @@ impl Hashing {
 }
 
 pub(crate) fn hash_of(key: &[u8]) -> u64 {
-    let mut hashed = SmallVec::<[u8; 256]>::from_slice(&[HASHED_PREFIX]);
-    hashed.extend_from_slice(key);
+    let mut hashed = SmallVec::<u8, 256>::from([HASHED_PREFIX]);
+    hashed.extend_from_slice_copy(key);
     xxh3_64(&hashed)
 }
 

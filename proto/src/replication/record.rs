@@ -56,7 +56,7 @@ pub struct Record {
 }
 
 /// The effects of one record. The common case of one effect needs no allocation.
-pub type Effects = SmallVec<[Effect; 1]>;
+pub type Effects = SmallVec<Effect, 1>;
 
 /// A key's new state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

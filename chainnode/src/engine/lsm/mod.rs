@@ -138,9 +138,9 @@ impl LsmStore {
     }
 }
 
-fn table_key(space: Space, key: &[u8]) -> SmallVec<[u8; 128]> {
-    let mut table_key = SmallVec::from_slice(&[keys::prefix(space)]);
-    table_key.extend_from_slice(key);
+fn table_key(space: Space, key: &[u8]) -> SmallVec<u8, 128> {
+    let mut table_key = SmallVec::from([keys::prefix(space)]);
+    table_key.extend_from_slice_copy(key);
     table_key
 }
 

@@ -174,7 +174,7 @@ impl Writer<'_> {
             return Err(Refusal::ReadAgain);
         }
         if self.is_due(key, expires) {
-            self.add_expirations(Effects::from_buf([expiration(key.clone(), expires)]));
+            self.add_expirations(Effects::from([expiration(key.clone(), expires)]));
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ pub(in crate::replica) const fn session_record(
         at,
         request: None,
         outcome,
-        effects: Effects::new_const(),
+        effects: Effects::new(),
         session,
     }
 }
