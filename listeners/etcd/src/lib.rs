@@ -8,7 +8,7 @@
 //! A *namespace* keeps its keys, their history and its leases in ordinary `rows` of one shard, so a
 //! revision is a log position. Each listener has an `index` of them in memory, without values.
 //! Listeners never talk to each other or to a master. `docs/internals/etcd.md` has the rules, which
-//! comments cite as K1 to K28.
+//! comments cite as K1 to K30.
 
 #![allow(
     clippy::disallowed_methods,
