@@ -62,8 +62,8 @@ impl Host {
             None if name.contains("://") => "it is a URL: give only the host",
             None if name.contains('@') => "it has a user name: give only the host",
             None if name.contains('/') => {
-                "it is a path or a network: give one machine, $(cat FILE) for the hosts in a file, \
-                 or --dir for the output directory"
+                "it is a path or a network: give one machine, \"$(cat FILE)\" for the hosts in a \
+                 file, or --dir for the output directory"
             }
             None if address::parse(name).is_ok() => {
                 "it has a port: give only the host; nodes use 7401 and masters 7501, unless you \

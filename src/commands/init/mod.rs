@@ -8,10 +8,9 @@ pub(crate) mod add;
 mod directory;
 mod files;
 mod host;
+mod host_list;
 mod plan;
 mod steps;
-mod table;
-mod words;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,6 +18,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use self::host_list::HostList;
 use self::plan::{Machine, Plan};
 use crate::cli::arguments;
 use crate::cli::exit::Failure;
@@ -37,12 +37,11 @@ Examples:
   catena init 10.0.0.1,10.0.0.2,10.0.0.3 --zones a,b,c --split-keys g,p
   catena init db{1..9}.example.com --masters m1,m2,m3 --shards 32 --dir prod
   catena init db1 db2 db3 --resp-port 6379 --etcd-port 2379
-  catena init $(cat hosts.txt) --output json")]
+  catena init \"$(cat hosts.txt)\" --output json")]
+#[command(mut_arg(host_list::ID, |hosts| hosts.required(true)))]
 pub(crate) struct Args {
-    /// DNS names or IP addresses of the machines that run a node, separated by spaces or commas.
-    /// Clients and the other machines must reach them under these names
-    #[arg(required = true, value_name = "HOST")]
-    hosts: Vec<String>,
+    #[command(flatten)]
+    hosts: HostList,
     /// Directory to write, which must be new or empty
     #[arg(long, value_name = "DIR", default_value = "catena-cluster", value_parser = arguments::path())]
     dir: PathBuf,
@@ -144,10 +143,9 @@ fn print(text: &str, warnings: &[String], output: &mut Output) -> Result<(), Fai
 
 /// Runs `catena init`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
-    let argument_warnings = words::check(&args.hosts, args.masters.as_deref())?;
     let plan = Plan::new(args)?;
     let steps = steps::of(&plan);
-    let warnings = [argument_warnings, plan.warnings()].concat();
+    let warnings = plan.warnings();
     let text = steps::describe(&plan, &steps);
     directory::write(&plan.dir, &files::of(&plan, &text)?)?;
     if !output.is_json() {

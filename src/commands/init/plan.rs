@@ -170,7 +170,7 @@ impl Plan {
 }
 
 fn machines(args: &Args) -> Result<Vec<Machine>, Failure> {
-    let hosts = Host::parse_list(&args.hosts.join(" "))?;
+    let hosts = args.hosts.parse()?;
     if hosts.len() > NODES_MAX {
         let why = format!("a cluster has at most {NODES_MAX} nodes");
         return Err(Failure::usage("hosts", why, "list fewer hosts"));

@@ -21,8 +21,9 @@ use serde::Serialize;
 
 use self::existing::Existing;
 use self::plan::Addition;
+use super::HostLine;
+use super::host_list::{self, HostList};
 use super::steps::Step;
-use super::{HostLine, words};
 use crate::cli::arguments;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
@@ -40,10 +41,10 @@ Examples:
   catena add-host --masters m4,m5 --dir prod    # only masters
   catena add-host db4 --replace db3
   catena add-host db3 --replace db3 --output json    # a new machine at the old address")]
+#[command(mut_arg(host_list::ID, |hosts| hosts.required_unless_present("masters")))]
 pub(crate) struct Args {
-    /// DNS names or IP addresses of the new machines that run a node, separated by spaces or commas
-    #[arg(required_unless_present = "masters", value_name = "HOST")]
-    hosts: Vec<String>,
+    #[command(flatten)]
+    hosts: HostList,
     /// Directory that `catena init` wrote
     #[arg(long, value_name = "DIR", default_value = "catena-cluster", value_parser = arguments::path())]
     dir: PathBuf,
@@ -82,12 +83,11 @@ struct AddedLine<'a> {
 
 /// Runs `catena add-host`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
-    let argument_warnings = words::check(&args.hosts, args.masters.as_deref())?;
     let existing = Existing::open(&args.dir)?;
     let addition = Addition::new(args, &existing)?;
     let steps = steps::of(&existing, &addition);
     let text = steps::describe(&existing, &addition, &steps);
-    let mut warnings = [argument_warnings, addition.warnings(&existing)].concat();
+    let mut warnings = addition.warnings(&existing);
     let files = config::files(&existing, &addition, args.valid_for, &text, &mut warnings)?;
     write::write(&existing.dir, &addition.replaced, &files)?;
     if !output.is_json() {

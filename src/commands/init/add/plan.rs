@@ -45,11 +45,7 @@ pub(super) struct Addition<'a> {
 
 impl<'a> Addition<'a> {
     pub(super) fn new(args: &Args, existing: &'a Existing) -> Result<Self, Failure> {
-        let hosts = if args.hosts.is_empty() {
-            Vec::new()
-        } else {
-            Host::parse_list(&args.hosts.join(" "))?
-        };
+        let hosts = args.hosts.parse()?;
         let lost = lost_hosts(args.replace.as_deref(), hosts.len(), existing)?;
         let predecessor = |host: &Host, role: Role| {
             let (_, old) = hosts.iter().zip(&lost).find(|pair| pair.0 == host)?;
