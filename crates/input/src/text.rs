@@ -1,18 +1,18 @@
-//! The text reader: UTF-8 or UTF-16, with or without a byte order mark (BOM), with lines that end
-//! in LF, CRLF or CR.
+//! The text reader: UTF-8, or UTF-16 with a byte order mark (BOM), with lines that end in LF, CRLF
+//! or CR.
 //!
-//! Input that is malformed or over a limit is an error of kind [`io::ErrorKind::InvalidData`]. It
-//! is never truncated, and no character is replaced.
+//! Other input, and input over a limit, is an error of kind [`io::ErrorKind::InvalidData`]. It is
+//! never truncated.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use bytesize::ByteSize;
+use encoding_rs_io::{DecodeReaderBytes, DecodeReaderBytesBuilder};
 
 use crate::limits::Limits;
 
-const CHUNK_BYTES: u64 = 64 << 10;
 const BOM: char = '\u{feff}';
 
 /// Returns an error about the content of an input.
@@ -58,7 +58,7 @@ pub fn read_file(path: &Path, limits: Limits) -> io::Result<String> {
 /// # Errors
 /// Those of [`Lines::next_line`], or the text does not fit into memory.
 pub fn read(input: impl Read, limits: Limits) -> io::Result<String> {
-    let mut lines = Lines::new(Decoder::new(input, limits)?, limits);
+    let mut lines = Lines::new(decode(input, limits), limits);
     let mut text = String::new();
     while let Some((_, line)) = lines.next_line()? {
         text.try_reserve(line.len() + 1)?;
@@ -83,112 +83,39 @@ pub fn read_bytes(path: &Path, limits: Limits) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Encoding {
-    Utf8,
-    Utf16(fn([u8; 2]) -> u16),
+/// The reader that [`decode`] returns.
+pub type Decoder<R> = DecodeReaderBytes<Limited<R>, Vec<u8>>;
+
+/// Strips the byte order mark of `input`, and transcodes UTF-16 to UTF-8. Any other bytes pass
+/// unchanged, so the consumer must validate them.
+pub fn decode<R: Read>(input: R, limits: Limits) -> Decoder<R> {
+    let limited = Limited {
+        input,
+        bytes_read: 0,
+        bytes_max: limits.total_bytes_max,
+    };
+    DecodeReaderBytesBuilder::new()
+        .utf8_passthru(true)
+        .strip_bom(true)
+        .build(limited)
 }
 
-impl Encoding {
-    /// Returns the encoding and the length of the BOM. Without a BOM, UTF-16 is recognized by the
-    /// zero byte of its first character, which is ASCII in all of Catena's formats.
-    fn detect(start: &[u8]) -> io::Result<(Self, usize)> {
-        Ok(match start {
-            [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-                return Err(invalid("the text is UTF-32: save it as UTF-8"));
-            }
-            [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] => {
-                return Err(invalid(
-                    "the input is compressed or is a spreadsheet: unpack it, or save it as text",
-                ));
-            }
-            [0xef, 0xbb, 0xbf, ..] => (Self::Utf8, 3),
-            [0xff, 0xfe, ..] => (Self::Utf16(u16::from_le_bytes), 2),
-            [0xfe, 0xff, ..] => (Self::Utf16(u16::from_be_bytes), 2),
-            [1..=0x7f, 0, ..] => (Self::Utf16(u16::from_le_bytes), 0),
-            [0, 1..=0x7f, ..] => (Self::Utf16(u16::from_be_bytes), 0),
-            _ => (Self::Utf8, 0),
-        })
-    }
-}
-
-/// A size-limited reader that strips the byte order mark and transcodes UTF-16 to UTF-8. Line ends
-/// are unchanged, and the consumer must validate the UTF-8.
+/// A reader that fails once its input exceeds a size limit.
 #[derive(Debug)]
-pub struct Decoder<R> {
+pub struct Limited<R> {
     input: R,
-    encoding: Encoding,
     bytes_read: u64,
     bytes_max: u64,
-    /// Bytes that were read and are not decoded yet.
-    raw: Vec<u8>,
-    decoded: io::Cursor<Vec<u8>>,
 }
 
-impl<R: Read> Decoder<R> {
-    /// Reads the start of the input to detect its encoding.
-    ///
-    /// # Errors
-    /// The input cannot be read, or is in an unsupported encoding.
-    pub fn new(input: R, limits: Limits) -> io::Result<Self> {
-        let mut decoder = Self {
-            input,
-            encoding: Encoding::Utf8,
-            bytes_read: 0,
-            bytes_max: limits.total_bytes_max,
-            raw: Vec::new(),
-            decoded: io::Cursor::default(),
-        };
-        decoder.read_chunk()?;
-        let (encoding, bom_bytes) = Encoding::detect(&decoder.raw)?;
-        decoder.encoding = encoding;
-        decoder.raw.drain(..bom_bytes);
-        decoder.decode()?;
-        Ok(decoder)
-    }
-
-    /// Appends a chunk to `raw`, and returns its length, which is 0 at the end of the input.
-    fn read_chunk(&mut self) -> io::Result<usize> {
-        let mut chunk = self.input.by_ref().take(CHUNK_BYTES);
-        let count = chunk.read_to_end(&mut self.raw)?;
+impl<R: Read> Read for Limited<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
         self.bytes_read += count as u64;
         if self.bytes_read > self.bytes_max {
             return Err(too_long("the input", self.bytes_max));
         }
         Ok(count)
-    }
-
-    /// Moves the complete characters of `raw` to `decoded`.
-    fn decode(&mut self) -> io::Result<()> {
-        let Encoding::Utf16(unit) = self.encoding else {
-            self.decoded = io::Cursor::new(std::mem::take(&mut self.raw));
-            return Ok(());
-        };
-        let (pairs, _) = self.raw.as_chunks();
-        let mut units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        // A leading surrogate waits for its second half.
-        units.pop_if(|last| (0xd800..0xdc00).contains(last));
-        let text = String::from_utf16(&units).map_err(|_| malformed_utf16())?;
-        self.raw.drain(..2 * units.len());
-        self.decoded = io::Cursor::new(text.into_bytes());
-        Ok(())
-    }
-}
-
-fn malformed_utf16() -> io::Error {
-    invalid("the text is malformed or truncated UTF-16: save it as UTF-8")
-}
-
-impl<R: Read> Read for Decoder<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.decoded.fill_buf()?.is_empty() {
-            match self.read_chunk()? {
-                0 if self.raw.is_empty() => return Ok(0),
-                0 => return Err(malformed_utf16()),
-                _ => self.decode()?,
-            }
-        }
-        self.decoded.read(buffer)
     }
 }
 
@@ -273,18 +200,19 @@ impl<R: Read> Lines<R> {
             let is_complete = end.is_some() || chunk.is_empty();
             self.input.consume(length + usize::from(end.is_some()));
             if is_complete {
-                self.line = String::from_utf8(line).map_err(|_| not_utf8(self.number))?;
+                let text = String::from_utf8(line).ok();
+                let text = text.filter(|text| !text.contains('\0'));
+                self.line = text.ok_or_else(|| not_text(self.number))?;
                 return Ok(true);
             }
         }
     }
 }
 
-/// Returns the error for a line in a legacy encoding such as Latin-1.
-#[must_use]
-pub fn not_utf8(line: u64) -> io::Error {
+/// Returns the error for a line with invalid UTF-8 or a zero byte, which no format of Catena has.
+fn not_text(line: u64) -> io::Error {
     invalid(format!(
-        "line {line} is not valid UTF-8: save the file as UTF-8"
+        "line {line} is not UTF-8 text: save the file as UTF-8, or unpack it if it is compressed"
     ))
 }
 
@@ -311,28 +239,29 @@ mod tests {
         for padding in 1..12 {
             let clean = "x".repeat(padding) + "\n" + &"aä😀\n\n".repeat(12_000);
             for end in ["\n", "\r\n", "\r"] {
-                for bom in ["", "\u{feff}"] {
-                    let text = format!("{bom}{}", clean.replace('\n', end));
-                    let forms = [
-                        utf16(&text, u16::to_le_bytes),
-                        utf16(&text, u16::to_be_bytes),
-                        text.into_bytes(),
-                    ];
-                    for form in forms {
-                        assert!(read(&form[..], LIMITS).expect("text") == clean);
-                    }
+                let text = clean.replace('\n', end);
+                let marked = format!("\u{feff}{text}");
+                let forms = [
+                    utf16(&marked, u16::to_le_bytes),
+                    utf16(&marked, u16::to_be_bytes),
+                    marked.into_bytes(),
+                    text.into_bytes(),
+                ];
+                for form in forms {
+                    assert!(read(&form[..], LIMITS).expect("text") == clean);
                 }
             }
         }
     }
 
     #[test]
-    fn malformed_text_is_refused_and_never_replaced() {
-        assert!(refusal(&b"a\nZ\xfcrich"[..]).starts_with("line 2 is not valid UTF-8"));
-        assert!(refusal(&b"\xff\xfea\0b"[..]).contains("UTF-16"));
-        assert!(refusal(&b"\xff\xfe\x00\xd8a\0"[..]).contains("UTF-16"));
-        assert!(refusal(&b"\xff\xfe\0\0a\0\0\0"[..]).contains("UTF-32"));
-        assert!(refusal(&b"\x1f\x8b\x08"[..]).contains("compressed"));
+    fn other_encodings_and_compressed_files_are_refused() {
+        let latin1 = &b"a\nZ\xfcrich"[..];
+        assert!(refusal(latin1).starts_with("line 2 is not UTF-8 text"));
+        let (unmarked_utf16, utf32, gzip) = (b"a\0b\0", b"\xff\xfe\0\0a\0\0\0", b"\x1f\x8b\x08");
+        for input in [&unmarked_utf16[..], utf32, gzip] {
+            assert!(refusal(input).starts_with("line 1 is not UTF-8 text"));
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use catena_client::ClusterId;
 use catena_composite::{Seal, may_be_header};
 use catena_etcd::DeletedValues;
 use catena_input::limits::Limits;
-use catena_input::text::{Decoder, Lines, invalid};
+use catena_input::text::{Decoder, Lines, decode, invalid};
 use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
 
 use super::backslash::Doubt;
@@ -132,7 +132,7 @@ pub(super) struct Rows<R> {
 impl<R: Read> Rows<R> {
     /// Creates a reader, and detects from the start of `input` whether it is JSON lines or CSV.
     pub(super) fn new(input: R, limits: Limits, escaping: Option<Escaping>) -> io::Result<Self> {
-        let mut decoder = Decoder::new(input, limits)?;
+        let mut decoder = decode(input, limits);
         let mut start = Vec::new();
         decoder
             .by_ref()
@@ -146,7 +146,11 @@ impl<R: Read> Rows<R> {
                 Format::Json(Box::new(JsonRows::new(lines)))
             }
             Some(_) => {
-                let header = super::csv_header::find(&start).ok_or_else(|| unrecognized(&start))?;
+                let Some(header) = super::csv_header::find(&start) else {
+                    // Input that is not text gets that error instead.
+                    Lines::new(start.as_slice().chain(decoder), limits).next_non_blank()?;
+                    return Err(unrecognized(&start));
+                };
                 start.drain(..header.offset);
                 let input = Cursor::new(start).chain(decoder);
                 Format::Csv(Box::new(CsvRows::new(
@@ -293,8 +297,11 @@ mod tests {
             format!("key\tvalue\tttl\ra\t1\t\t\rb\t{quoted}\t5s\r"),
         ] {
             assert_eq!(read(text.as_bytes()).as_ref(), Ok(&expected), "{text}");
-            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+            let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
             assert_eq!(read(&utf16[..]).as_ref(), Ok(&expected), "{text}");
+            let unmarked = read(&utf16[2..]).expect_err(&text);
+            assert!(unmarked.contains("not UTF-8 text"), "{unmarked}");
         }
     }
 
