@@ -1,6 +1,6 @@
-//! Dependencies between crates point in one direction: `catena → jepsen → {master, chainnode,
-//! client} → {wal, snapshots, transport, proto}`. The control plane and the data plane never import
-//! each other, even in tests: they share only the wire protocol.
+//! Dependencies between crates point in one direction: `catena → {jepsen, listeners} → {master,
+//! chainnode, client} → {wal, snapshots, transport, proto}`. The control plane and the data plane
+//! never import each other, even in tests: they share only the wire protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 

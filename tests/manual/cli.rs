@@ -27,9 +27,11 @@ fn full_name(command: &Command) -> &str {
     command.get_bin_name().expect("the command is built")
 }
 
-/// Returns the visible arguments of `command`, without those that every command has.
+/// Returns the visible arguments of `command`, without those that every command has. Positional
+/// ones come first.
 fn own_arguments<'a>(command: &'a Command, root: &'a Command) -> impl Iterator<Item = &'a Arg> {
-    command.get_arguments().filter(move |arg| {
+    let flags = command.get_arguments().filter(|arg| !arg.is_positional());
+    command.get_positionals().chain(flags).filter(move |arg| {
         let inherited = root
             .get_arguments()
             .any(|other| other.get_id() == arg.get_id());
