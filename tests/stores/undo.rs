@@ -217,7 +217,15 @@ fn a_restore_with_the_wrong_flags_says_so_and_takes_no_version_back() {
 
     let too_late = backup(Some(&cluster), &store, "restore", &["--prefix", "a"]);
     let error = too_late.ended(3).stderr;
-    assert!(error.contains("after a delete of prefix a"), "{error}");
+    assert!(error.contains("prefix a (--to "), "{error}");
+    // A failed restore leaves an existing file alone.
+    let file = scratch.path().join("kept.jsonl");
+    std::fs::write(&file, "mine").expect("written");
+    let flags = ["--prefix", "a", "--to-file", file.to_str().expect("UTF-8")];
+    backup(None, &store, "restore", &flags).ended(3);
+    assert_eq!(std::fs::read_to_string(&file).expect("read"), "mine");
+    let rehearsal = backup(Some(&cluster), &store, "restore", &["--dry-run"]).ended(0);
+    assert!(rehearsal.stderr.contains("would refuse"), "{rehearsal:?}");
     backup(
         Some(&cluster),
         &store,

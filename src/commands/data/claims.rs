@@ -97,6 +97,11 @@ impl Skipped {
         self.counts.is_empty()
     }
 
+    /// Returns true if a row of this kind was skipped.
+    pub(crate) fn has(&self, claim: Claim) -> bool {
+        self.counts.contains_key(&claim)
+    }
+
     /// Returns the warning that describes what was left out, if anything was.
     pub(crate) fn warning(&self) -> Option<String> {
         let counts = self.counts.iter();

@@ -222,10 +222,16 @@ pub(super) async fn run(
         room = Box::pin(quotas::check_room(source, &args, global)).await?;
         report.complete &= room.keeps_all();
     }
+    let mut unfinished_file = None;
     match target {
         Target::DryRun => {
             if !args.new_versions && !args.puts_back() && args.to_file.is_none() {
                 floor.check(what, args.above)?;
+            }
+            if !args.puts_back() && !args.resume && args.to_file.is_none() {
+                report
+                    .warnings
+                    .extend(warn_if_not_empty(what, &args, global).await);
             }
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
             let (count, skipped, incomplete) = source.count(deleted, &args).await?;
@@ -235,7 +241,9 @@ pub(super) async fn run(
         }
         Target::File(file) => {
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
-            let (count, incomplete) = Box::pin(source.export(from, file, deleted, output)).await?;
+            let export = source.export(from, file, deleted, output);
+            let (count, incomplete, file) = Box::pin(export).await?;
+            unfinished_file = Some(file);
             report.require_complete(what, &incomplete, &args)?;
             report.count(count);
         }
@@ -255,7 +263,19 @@ pub(super) async fn run(
         }
     }
     report.explain_nothing(what, &args, &backup.operations())?;
+    if let Some(file) = unfinished_file {
+        file.finish(output)?;
+    }
     report.print(plan, &args, output)
+}
+
+/// Returns a warning if the cluster at the endpoints has keys. A dry run does not fail for that,
+/// because it also serves to check a backup beside the cluster that writes it.
+async fn warn_if_not_empty(what: &str, args: &Args, global: &Global) -> Option<String> {
+    let failure = connect(what, args, global).await.err()?;
+    let warning = "the cluster at the endpoints has keys, so it would refuse this restore; --all \
+                   puts missing keys back into it";
+    (failure.code == load::NOT_EMPTY).then(|| warning.into())
 }
 
 /// A restore into a cluster.

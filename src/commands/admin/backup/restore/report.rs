@@ -14,8 +14,11 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, format_bytes, format_keys, note};
 use crate::commands::admin::backup::store::time;
 use crate::commands::admin::timestamp::rfc3339;
-use crate::commands::data::claims::Skipped;
+use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::collections::Incomplete;
+
+/// The number of range deletes that a restore without keys names.
+const DELETES_SHOWN_MAX: usize = 5;
 
 /// The result of a restore, and its JSON output.
 #[derive(Serialize)]
@@ -114,6 +117,11 @@ impl Report {
 
     pub(super) fn skip(&mut self, skipped: Skipped) {
         self.warnings.extend(skipped.warning());
+        if skipped.has(Claim::RedisLock) {
+            let help = "if the Redis keys with short TTLs are data, restore them with --to-file, \
+                        and `catena import` that file";
+            self.warnings.push(help.into());
+        }
         self.skipped = skipped;
     }
 
@@ -137,7 +145,7 @@ impl Report {
         Ok(())
     }
 
-    /// Warns if no key was restored, and names the range delete that may be the reason. Fails if a
+    /// Warns if no key was restored, and names the range deletes that may be the reason. Fails if a
     /// prefix has matched no key at all.
     pub(super) fn explain_nothing(
         &mut self,
@@ -148,23 +156,27 @@ impl Report {
         if self.keys > 0 || self.partial || !self.skipped.is_empty() {
             return Ok(());
         }
-        let mut deletes = operations.iter().filter(|operation| {
+        let deletes = operations.iter().rev().filter(|operation| {
             operation.kind() == OperationKind::DeleteRange
                 && args.to.is_none_or(|to_ms| operation.started_ms < to_ms)
         });
-        let delete = deletes.next_back().map(|delete| {
-            format!(
-                "that state is after a delete of {}; --to {} is just before it",
-                delete.range,
-                time(delete.started_ms)
-            )
+        // A record has its range only as text, so the operator must pick the one that matters.
+        let deletes = deletes.take(DELETES_SHOWN_MAX);
+        let deletes = deletes.map(|it| format!("{} (--to {})", it.range, time(it.started_ms)));
+        let deletes = Vec::from_iter(deletes).join(", ");
+        let delete = (!deletes.is_empty()).then(|| {
+            format!("if a range delete is the reason, the latest are, with the time just before each: {deletes}")
         });
         if self.kept.unwrap_or(0) + self.unchanged.unwrap_or(0) == 0 {
             if args.selects() && !args.partial {
                 let why = "the backup has no keys with that prefix at that time";
                 let why = delete.map_or_else(|| why.to_owned(), |more| format!("{why}; {more}"));
-                let help = "check --to; select the keys of etcd clients with --etcd-prefix, and \
-                            those of Redis clients with --redis-db; --partial accepts no keys";
+                let help = if args.etcd_prefix.is_some() || args.redis_db.is_some() {
+                    "check --to and the prefix, or pass --partial to succeed without keys"
+                } else {
+                    "check --to; select the keys of etcd clients with --etcd-prefix, and those of \
+                     Redis clients with --redis-db; pass --partial to succeed without keys"
+                };
                 return Err(Failure::new(Exit::NotFound, "not_found", what, why, help));
             }
             self.warnings

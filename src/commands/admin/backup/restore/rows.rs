@@ -22,7 +22,7 @@ use crate::commands::admin::backup::store::StoreArgs;
 use crate::commands::admin::progress::Spinner;
 use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::collections::{Copied, Copier, Incomplete, Matcher, Role, Target};
-use crate::commands::data::dump::Destination;
+use crate::commands::data::dump::{Destination, ExportWriter};
 use crate::commands::data::room::Room;
 
 /// A number of keys, and the size of their keys and values.
@@ -226,13 +226,15 @@ impl<'a> RowSource<'a> {
     }
 
     /// Writes the rows as an export of the cluster `from`.
+    ///
+    /// The caller finishes the file, which replaces an existing one only then.
     pub(super) async fn export(
         self,
         from: ClusterId,
         file: Destination,
         mut deleted: DeletedValues,
         output: &mut Output,
-    ) -> Result<(Count, Incomplete), Failure> {
+    ) -> Result<(Count, Incomplete, ExportWriter), Failure> {
         let mut batches = self.with_progress(self.run(0, &self.plan.shards, SHARDS_AT_ONCE));
         let (mut count, mut incomplete) = (Count::default(), Incomplete::default());
         let mut matcher = Matcher::new([self.seal]);
@@ -252,8 +254,7 @@ impl<'a> RowSource<'a> {
             }
             file.keep(output)?;
         }
-        file.finish(output)?;
-        Ok((count, incomplete))
+        Ok((count, incomplete, file))
     }
 }
 
