@@ -93,12 +93,12 @@ fn a_prefix_over_its_quota_is_restored_completely_and_then_refuses_more() {
     );
     // These keys fit by themselves, but not beside the others.
     new.set_quota("logs/ --bytes 1536KiB");
-    assert!(
-        restore("--prefix logs/001")
-            .ended(6)
-            .stderr
-            .contains("evicted")
-    );
+    let refused = restore("--prefix logs/001").ended(6);
+    assert!(refused.stderr.contains("evicted"), "{refused:?}");
+    wait_until("a dry run warns of the keys that the prefix holds", || {
+        let rehearsal = restore("--prefix logs/002 --dry-run").ended(0);
+        rehearsal.stderr.contains("already holds")
+    });
     let accepted = restore("--prefix logs/ --allow-eviction").ended(0);
     assert_eq!(accepted.json()["complete"], false);
 }

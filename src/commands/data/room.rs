@@ -42,6 +42,27 @@ struct Filled {
     before: PrefixUse,
 }
 
+impl Filled {
+    /// Returns a warning if the added rows do not fit beside those that the prefix holds.
+    fn overflow(&self) -> Option<String> {
+        let outcome = if self.quota.policy.evicts() {
+            "it evicts keys"
+        } else {
+            "it refuses some"
+        };
+        (self.before.bytes + self.added_bytes > self.limit).then(|| {
+            format!(
+                "the keys have {}, and {} already holds {} of its quota of {}: unless they \
+                 replace enough of that, {outcome}",
+                format_bytes(self.added_bytes),
+                printable(&self.quota.prefix),
+                format_bytes(self.before.bytes),
+                format_bytes(self.limit)
+            )
+        })
+    }
+}
+
 impl Room {
     /// Reads the quotas from any node. A dry run goes on without them if it reaches none.
     pub(crate) async fn read(
@@ -115,7 +136,7 @@ impl Room {
     }
 
     /// Fails if the counted rows exceed a quota. Unless they all `are_new`, they may replace what
-    /// the prefix holds, so that does not count.
+    /// the prefix holds, so that causes only a warning.
     pub(crate) async fn check(
         &mut self,
         what: &str,
@@ -123,8 +144,11 @@ impl Room {
         are_new: bool,
     ) -> Result<(), Failure> {
         let is_watched = self.keeps_all() && self.evicting().next().is_some();
-        if is_watched || (are_new && self.prefixes.iter().any(|it| it.added_bytes > 0)) {
-            let used = read_use(what, global).await?;
+        if self.prefixes.iter().any(|it| it.added_bytes > 0) {
+            let used = match read_use(what, global).await {
+                Err(failure) if is_watched || are_new => return Err(failure),
+                used => used.unwrap_or_default(),
+            };
             for it in &mut self.prefixes {
                 it.before = use_of(&used, &it.quota);
             }
@@ -133,6 +157,9 @@ impl Room {
             let held = if are_new { it.before.bytes } else { 0 };
             let evicts = it.quota.policy.evicts();
             if held + it.added_bytes <= it.limit || (evicts && self.args.allow_eviction) {
+                if let Some(warning) = it.overflow() {
+                    warn(&warning, global.output == Format::Json);
+                }
                 continue;
             }
             let why = format!(
