@@ -89,7 +89,7 @@ pub(super) async fn check_closed(view: &ClusterView, global: &Global) -> Result<
                  read and change the copy"
             );
             let help = "secure the cluster as docs/operations/security.md describes, or pass \
-                        --allow-open";
+                        --allow-open, with --users none if the cluster has no TLS";
             return Err(Failure::new(Exit::Failed, "refused", NAME, why, help));
         }
     }

@@ -49,8 +49,10 @@ impl Address {
             password: url.password().map(percent_decode),
             host: host.trim_matches(['[', ']']).to_owned(),
             port: url.port().unwrap_or(DEFAULT_PORT),
-            database: database
-                .map_err(|_| "the path in the address of Redis is not a database number")?,
+            database: database.map_err(|_| {
+                "the path in the address of Redis is not a database number; in a password, write \
+                 `/` as %2F"
+            })?,
         })
     }
 }

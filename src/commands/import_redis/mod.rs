@@ -45,10 +45,10 @@ their groups, consumers and pending entries. A key appears only once it is compl
 
 Status 0 means that every key has arrived, except those that are gone from Redis. The keys are
 checked first, and each one that cannot be copied is printed with its reason: its type,
-key_too_long, value_too_large, denied, database_above_15, or changing if a collection changed each
-time that it was read. Such a key fails the command, as do TTLs on fields of hashes and any doubt
-that it has seen every key, unless you pass --partial. It warns of functions, users and commands
-that Redis's clients use and Catena lacks.
+key_too_long (about 4 KiB), value_too_large (4 MiB), denied, database_above_15, or changing if a
+collection changed each time that it was read. Such a key fails the command, as do TTLs on fields of
+hashes and any doubt that it has seen every key, unless you pass --partial. It warns of functions,
+users and commands that Redis's clients use and Catena lacks.
 
 Any node of a Redis or Valkey cluster stands for all its masters, except with --single-server. The
 command fails if a server is loading, evicts keys or restarts, if it is a replica whose link to its
