@@ -16,8 +16,6 @@ mod security;
 mod service_manager;
 mod signals;
 mod start_failure;
-mod sweeper;
-mod umask;
 mod user_rates;
 
 use std::os::unix::process::CommandExt;

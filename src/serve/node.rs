@@ -1,11 +1,24 @@
 //! The node process: startup, graceful shutdown, and the exit status of each fatal error.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bytes::Bytes;
+use catena_chainnode::RedisShards;
 use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode, StartError};
+use catena_client::KeyRange;
+use catena_composite::Generation;
+use catena_daemon::essential;
+use catena_daemon::private_dir::SHARED_BITS;
 use catena_platform::service::Stage;
 use catena_proto::access::Identity;
+use catena_resp::{HeadedShards, Store, sweep};
 use catena_security::Security;
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use prometheus_client::registry::Registry;
+use rustix::fs::Mode;
+use rustix::process::umask;
+use tokio::task::JoinHandle;
 
 use super::config::backup::BackupConfig;
 use super::config::node::NodeStartup;
@@ -13,7 +26,6 @@ use super::local_cluster::LocalCluster;
 use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::{DUPLICATE_HELP, start_failure, unassigned};
-use super::umask::PrivateUmask;
 use super::{etcd, resp};
 use crate::cli::exit::{DaemonExit, Failure};
 
@@ -78,7 +90,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     }
     let resp = resp.map(|bound| bound.start(is_held.clone(), &node));
     let etcd = etcd.map(|bound| bound.start(is_held, &node));
-    let sweeper = super::sweeper::start(&cluster, &node);
+    let sweeper = start_sweeper(&cluster, &node);
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(
         Stage::Ready,
@@ -157,4 +169,63 @@ fn failed_to_start(what: &str, error: &StartError) -> Failure {
         return failure;
     }
     start_failure(what, error.exit_status(), error)
+}
+
+// Starts the sweeper of Redis collections. Any node can be a head, so one without a listener for
+// Redis clients runs it too.
+
+/// Starts the task, which may be aborted at any time. It connects once it has work.
+pub(super) fn start_sweeper(cluster: &LocalCluster, node: &RunningNode) -> JoinHandle<()> {
+    let connect = cluster.connector(Some(&Identity::Node(cluster.node)));
+    let store = Store::new(Box::new(move || connect(Store::client_options())));
+    let shards = Box::new(LocalShards(RedisShards::of(node)));
+    essential::spawn("sweeper", sweep(store, shards))
+}
+
+struct LocalShards(RedisShards);
+
+impl HeadedShards for LocalShards {
+    fn list(&self) -> BTreeMap<KeyRange, u64> {
+        self.0.list()
+    }
+
+    fn has_quota(&self) -> bool {
+        self.0.has_quota()
+    }
+
+    fn may_have_rows(&self, range: KeyRange) -> BoxFuture<'_, bool> {
+        Box::pin(self.0.may_have_rows(range))
+    }
+
+    fn generations(&self, keys: Vec<Bytes>) -> BoxFuture<'_, Option<Vec<Option<Generation>>>> {
+        Box::pin(self.0.generations(keys))
+    }
+}
+
+// The umask of a node, which makes the files of its storage engine private.
+//
+// A master keeps its umask, because nodes that run as another user may read the snapshots that it
+// writes. It sets the modes of its own files explicitly.
+
+/// A narrowed umask, with the original one.
+#[derive(Debug)]
+pub(super) struct PrivateUmask(Mode);
+
+impl PrivateUmask {
+    /// Makes all new files private, except for the parents of `data_dir` and the directory of a
+    /// snapshot store.
+    pub(super) fn set(data_dir: &Path) -> Self {
+        if let Some(parent) = data_dir.parent() {
+            // Opening the data directory reports the error.
+            let _ = std::fs::create_dir_all(parent);
+        }
+        let original = umask(Mode::from_raw_mode(SHARED_BITS));
+        catena_snapshots::keep_directory_umask(original.as_raw_mode());
+        Self(original)
+    }
+
+    /// Restores the original umask, for a program that replaces this process.
+    pub(super) fn restore(self) {
+        umask(self.0);
+    }
 }

@@ -9,7 +9,6 @@
 //! `docs/internals/storage.md`.
 
 mod blocking;
-mod checked_sample;
 pub(crate) mod chunk;
 mod error;
 pub(crate) mod index_gc;

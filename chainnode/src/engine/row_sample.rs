@@ -13,7 +13,6 @@ use catena_proto::range::KeyRange;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 
-use super::checked_sample::CheckedSample;
 use super::lsm::{SAMPLE_UNIT_BYTES, row_bytes};
 use super::prefix_sample::{PrefixSample, Step};
 use super::rows::data_bytes;
@@ -26,6 +25,9 @@ const LEVELS: usize = 5;
 /// An estimate uses the sparsest level with this many keys in the range, for a standard error of
 /// 3 %.
 const ESTIMATE_KEYS_MIN: usize = 1024;
+/// The check takes over if it is larger by the size divided by this: almost four standard errors of
+/// the difference, and within the documented tenth.
+const TOLERANCE_DIVISOR: u64 = 12;
 
 /// The sample of one store. Its lock is never held during I/O.
 #[derive(Debug, Default)]
@@ -205,6 +207,43 @@ fn within(level: &BTreeMap<Bytes, u64>, span: Span<'_>) -> Vec<(Bytes, u64)> {
     let end = span.end.map_or(Bound::Unbounded, Bound::Excluded);
     let rows = level.range::<[u8], _>((Bound::Included(span.start), end));
     rows.map(|(key, weight)| (key.clone(), *weight)).collect()
+}
+
+// The check that the keys of a prefix do not avoid its sample.
+//
+// A client can compute the public hash, and can learn from refusals which keys any sample selects.
+// A second sample with a secret hash therefore follows the prefix, and decides nothing. It starts
+// empty, so it is a lower bound until its rows are read. If it is clearly the larger one, it takes
+// over, and a new check begins.
+
+#[derive(Debug)]
+pub(super) struct CheckedSample {
+    pub(super) sample: PrefixSample,
+    pub(super) check: PrefixSample,
+}
+
+impl CheckedSample {
+    pub(super) fn new(sample: PrefixSample, seed: u64) -> Self {
+        let hashing = Hashing::Secret(seed);
+        let mut check = PrefixSample::new(sample.prefix.clone(), sample.tuned_bytes, hashing);
+        check.add_rough(&KeyRange::all(), &[]);
+        Self { sample, check }
+    }
+
+    pub(super) const fn both(&mut self) -> [&mut PrefixSample; 2] {
+        [&mut self.sample, &mut self.check]
+    }
+
+    /// Replaces the sample with its check if it has missed too much.
+    pub(super) fn corrected(self, seed: u64) -> Self {
+        let Self { sample, check } = &self;
+        let unit = sample.unit.max(check.unit);
+        let tolerance_bytes = sample.bytes.max(unit.tuned_bytes_min()) / TOLERANCE_DIVISOR;
+        if sample.is_rough() || check.bytes <= sample.bytes + tolerance_bytes {
+            return self;
+        }
+        Self::new(self.check, seed)
+    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ mod account;
 mod allowance;
 mod collector;
 mod division;
-mod large_writes;
 mod ledger;
 pub(crate) mod messages;
 mod rates;

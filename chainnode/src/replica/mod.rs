@@ -10,7 +10,7 @@
 //! | `io`, `event`, `timers` | inputs, outputs, events and timers |
 //! | `condition` | how far the replica is in sync, and who owns its keys |
 //! | `epoch` | configs, epoch changes, fencing, read leases and deletion (C, R, M5) |
-//! | `write`, `writer` | the write path at the head (V, D1) |
+//! | `write` | the write path at the head (V, D1) |
 //! | `session` | deduplication of retries (E) |
 //! | `expiry` | TTL expiry |
 //! | `link` | the two ends of a link, and state transfers (L, M4) |
@@ -22,7 +22,7 @@
 //! | `split` | shard splits (P) |
 //! | `merge` | shard merges (J) |
 //! | `transaction` | transactions across shards (T) |
-//! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
+//! | `status`, `mutant` | status reports and deliberate bugs |
 
 mod advance;
 mod condition;
@@ -30,7 +30,6 @@ mod epoch;
 mod event;
 mod expiry;
 mod floor;
-mod invariants;
 mod io;
 mod link;
 mod log;
@@ -45,13 +44,12 @@ mod status;
 mod timers;
 mod transaction;
 mod write;
-mod writer;
 
-use catena_proto::config::{ChainConfig, Member, Role};
-use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq};
+use catena_proto::config::{ChainConfig, ChainPhase, Member, Role};
+use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::limits;
-use catena_proto::message::{Body, Message};
+use catena_proto::message::{Body, Message, Shortage};
 use catena_proto::time::Mono;
 
 use self::condition::Condition;
@@ -74,13 +72,16 @@ use self::log::positions::Positions;
 use self::log::window::LogWindow;
 use self::merge::Merges;
 use self::mutant::ActiveMutant;
-pub(crate) use self::session::eviction::SessionLimits;
-use self::session::sessions::Sessions;
+use self::read::point::ReadPoint;
+pub(crate) use self::session::sessions::SessionLimits;
+use self::session::sessions::{Eviction, Sessions};
 use self::split::ancestry::Ancestry;
 use self::split::splits::Splits;
 use self::staging::Staging;
 use self::timers::Timers;
 use self::transaction::Transactions;
+use self::transaction::tenure::Tenure;
+use self::write::record_batch::RecordBatch;
 use self::write::sealed::SealedValues;
 use self::write::shortage::Shortages;
 use self::write::stamps::Stamps;
@@ -482,3 +483,210 @@ impl Replica {
 }
 
 const _: () = assert!(limits::FORWARD_WINDOW_BYTES_MAX < 2 * limits::PENDING_BYTES_MAX);
+
+/// Invariants of a single replica, asserted after every step, in release builds too. Each must take
+/// constant time.
+impl Replica {
+    /// Asserts the invariants that must hold between steps.
+    ///
+    /// # Panics
+    /// If an invariant is violated. The process must not continue.
+    // A function of its own, so that a profile shows its cost.
+    #[inline(never)]
+    pub fn check_invariants(&self) {
+        if self.mutant.is_some() {
+            // A mutant must be caught by its visible effects, not by a nearby assertion.
+            return;
+        }
+        assert!(
+            self.state.applied() <= self.commit(),
+            "only committed records are applied"
+        );
+        assert!(
+            self.positions.applying() <= self.commit(),
+            "only committed records are sent to the engine"
+        );
+        assert!(
+            self.commit() <= self.log.durable(),
+            "the commit point is locally durable"
+        );
+        assert!(
+            self.log.durable() <= self.log.last(),
+            "durable is a prefix of the log"
+        );
+        assert!(
+            self.positions.flushed() <= self.state.applied(),
+            "flushed is a prefix of applied"
+        );
+        assert!(
+            !self.deletion.has_begun() || (self.state.is_invalid() && !self.sync.is_in_sync()),
+            "M5: a deleted replica returns only by a state transfer or a recovery"
+        );
+        if self.sync.is_in_sync() {
+            assert!(
+                self.lease_waits.is_empty(),
+                "R3: a replica that waits for old leases is not in sync"
+            );
+            assert!(
+                self.is_synced(),
+                "S1: in sync implies synced for this membership period"
+            );
+            assert!(
+                self.sync
+                    .barrier()
+                    .is_some_and(|barrier| barrier <= self.log.durable()),
+                "S2: durable to the barrier"
+            );
+            assert!(
+                self.positions.flushed() >= self.log.start(),
+                "S2: records before the log's start are flushed"
+            );
+            assert!(
+                !self.meta.is_fenced(),
+                "C2, L2: a fenced replica is never in sync"
+            );
+            assert!(
+                self.chain()
+                    .is_some_and(|chain| chain.phase == ChainPhase::Serving),
+                "C4: nothing commits in a creating epoch"
+            );
+        }
+        assert!(
+            self.seal()
+                .is_none_or(|seal| seal.position.seq == self.log.last()),
+            "J2: no record follows a seal"
+        );
+        assert!(
+            self.withheld_after().is_some()
+                || self.role().is_none()
+                || self.floor_refusal().is_none(),
+            "F1: a member of a chain below its floor withholds what it commits"
+        );
+        self.check_transaction_invariants();
+        if self.links.down().has_successor() {
+            assert!(
+                self.sync.is_in_sync(),
+                "S1, R3: only an in-sync member replicates to a successor"
+            );
+        }
+    }
+
+    fn check_transaction_invariants(&self) {
+        let transactions = &self.transactions;
+        transactions.check_invariants(self.origin(), self.log.last());
+        if transactions.has_head_state() {
+            // A fence or a new epoch ends the tenure in the same step, in `advance_transactions`.
+            assert!(
+                self.is_head() && !self.meta.is_fenced(),
+                "T2: attempts, waiters and their messages end with the head's tenure"
+            );
+        }
+        if transactions.has_requests() {
+            // Each of them could log a record, and none may follow the seal.
+            assert!(
+                self.seal().is_none(),
+                "J2: a sealed head has no attempts or waiters"
+            );
+        }
+    }
+}
+
+/// The records of one step, the facts by which they are decided, and the state that they change.
+struct Writer<'a> {
+    batch: RecordBatch,
+    tenure: Tenure,
+    /// The end of the log, without `batch`.
+    appended: Seq,
+    commit: Seq,
+    applied: Seq,
+    acknowledgeable: Option<Seq>,
+    /// The reason why no write could be accepted when the step began.
+    refusal: Option<Refusal>,
+    floor_refusal: Option<Refusal>,
+    /// Set if the head is below its floor, and its lease lets it read (F2).
+    read_point: Option<ReadPoint>,
+    shortage: Option<Shortage>,
+    /// The size of the records after `commit`, without `batch`, and of those of this node's other
+    /// heads. It is 0 without a `shortage`.
+    uncommitted_bytes: usize,
+    eviction: Eviction,
+    full_value_max: usize,
+    has_unlogged_split: bool,
+    is_draining: bool,
+    shard: ShardId,
+    config: &'a InForce,
+    memory: MemoryBudget,
+    level: Level,
+    sealed: SealedValues,
+    mutant: ActiveMutant,
+    sessions: &'a mut Sessions,
+    overlay: &'a mut Overlay,
+    expiry: &'a mut Expiry,
+    stamps: &'a mut Stamps,
+    allowances: &'a mut Allowances,
+    waiters: &'a mut Waiters,
+    transactions: &'a mut Transactions,
+}
+
+/// The part of a replica with which a head turns requests into the records of one step.
+///
+/// `write`, `session` and `transaction` add their methods to [`Writer`]. None of them can change
+/// the log, the metadata, the epoch or a link, so the facts that it copies hold for the whole step.
+impl Replica {
+    /// Lets `work` add records, and appends them together. They share their groups, and so their
+    /// frames and syncs.
+    fn write(
+        &mut self,
+        now: Mono,
+        out: &mut Outputs,
+        work: impl FnOnce(&mut Writer<'_>, &mut Outputs),
+    ) {
+        self.skip_to_version_target(now, out);
+        let floor_refusal = self.floor_refusal();
+        let may_read = floor_refusal.is_some() && self.read_view().admit(now).is_ok();
+        let shortage = self.shortage();
+        let mut writer = Writer {
+            batch: self.begin_batch(self.clock.at(now)),
+            tenure: self.tenure(),
+            appended: self.last(),
+            commit: self.commit(),
+            applied: self.applied(),
+            acknowledgeable: self.acknowledgeable(),
+            refusal: self.write_refusal(),
+            floor_refusal,
+            read_point: may_read.then(|| self.read_point()),
+            shortage,
+            uncommitted_bytes: shortage.map_or(0, |_| {
+                self.log.bytes_after(self.commit()) + self.shortages.other_shards_bytes()
+            }),
+            eviction: self.eviction(),
+            full_value_max: self.full_value_max(),
+            has_unlogged_split: self.has_unlogged_split(),
+            is_draining: self.is_draining(),
+            shard: self.id.shard,
+            config: &self.config,
+            memory: self.memory,
+            level: self.level,
+            sealed: self.sealed,
+            mutant: self.mutant,
+            sessions: &mut self.sessions,
+            overlay: &mut self.overlay,
+            expiry: &mut self.expiry,
+            stamps: &mut self.stamps,
+            allowances: &mut self.allowances,
+            waiters: &mut self.waiters,
+            transactions: &mut self.transactions,
+        };
+        work(&mut writer, out);
+        let batch = writer.batch;
+        // A step that adds no record must not move the log time of the newest one.
+        if batch.next > self.last().next() {
+            self.mutant.require(
+                || self.head_refusal().is_none(),
+                "S1, J2: only a head that serves logs the records of requests",
+            );
+            self.clock.tick(now);
+        }
+        self.append_batch(batch, out);
+    }
+}

@@ -6,12 +6,47 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::wire;
+use catena_proto::wire::copies_client::CopiesClient;
+use catena_proto::wire::quotas_client::QuotasClient;
+use catena_proto::wire::scaling_client::ScalingClient;
+use catena_proto::wire::stop_request::Process;
+use catena_proto::wire::stops_client::StopsClient;
 use tonic::Streaming;
 
+use super::leader::Api;
 use super::{error_at, status_message};
 #[cfg(doc)]
 use crate::Cause;
-use crate::{Connector, Error};
+#[cfg(doc)]
+use crate::Cause;
+#[cfg(doc)]
+use crate::Cause;
+use crate::{Channel, Connector, Error};
+
+const COPIES: Api<CopiesClient<Channel>> = Api {
+    client: CopiesClient::new,
+    unsupported: Some("the masters do not support min_copies, which needs catena 0.6 or later"),
+};
+
+const REPLICAS: Api<CopiesClient<Channel>> = Api {
+    client: CopiesClient::new,
+    unsupported: Some("the masters cannot change the number of replicas before catena 0.7"),
+};
+const QUOTAS: Api<QuotasClient<Channel>> = Api {
+    client: QuotasClient::new,
+    unsupported: Some("the masters do not support quotas, which need catena 0.6 or later"),
+};
+const SCALING: Api<ScalingClient<Channel>> = Api {
+    client: ScalingClient::new,
+    unsupported: Some("the masters do not support splitting, which needs catena 0.3 or later"),
+};
+const STOPS: Api<StopsClient<Channel>> = Api {
+    client: StopsClient::new,
+    unsupported: Some(
+        "the masters cannot decide on a stop before catena 0.6: wait until `catena status` shows \
+         everything as healthy instead",
+    ),
+};
 
 /// A client for the masters of one cluster. It finds the leader for each request.
 ///
@@ -324,5 +359,189 @@ impl Masters {
             stream: response.into_inner(),
             addr,
         })
+    }
+}
+
+/// Requests about the number of members that a chain should have, and that a write needs.
+impl Masters {
+    /// Sets the desired number of members of every chain. With `dry_run`, only returns the effects
+    /// and risks.
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    pub async fn set_replicas(
+        &self,
+        request: wire::SetReplicasRequest,
+        timeout: Duration,
+    ) -> Result<wire::SetReplicasResponse, Error> {
+        let request = wire::SetReplicasRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        self.call_leader_on(REPLICAS, timeout, !request.dry_run, async |mut copies| {
+            copies.set_replicas(request.clone()).await
+        })
+        .await
+        .map(|(response, _)| response.into_inner())
+    }
+
+    /// Sets the number of members that must have a write on disk before it is acknowledged, for one
+    /// chain or for all. With `dry_run`, only returns the effects and risks.
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    pub async fn set_min_copies(
+        &self,
+        request: wire::SetMinCopiesRequest,
+        timeout: Duration,
+    ) -> Result<wire::SetMinCopiesResponse, Error> {
+        let request = wire::SetMinCopiesRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        self.call_leader_on(COPIES, timeout, !request.dry_run, async |mut copies| {
+            copies.set_min_copies(request.clone()).await
+        })
+        .await
+        .map(|(response, _)| response.into_inner())
+    }
+}
+
+/// Requests about the quotas of prefixes and the limits of users.
+impl Masters {
+    /// Sets or removes the quota of a prefix or the limits of a user. The nodes enforce the change
+    /// shortly after this returns.
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    pub async fn change_quota(
+        &self,
+        request: wire::ChangeQuotaRequest,
+        timeout: Duration,
+    ) -> Result<wire::ChangeQuotaResponse, Error> {
+        let request = wire::ChangeQuotaRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        self.call_leader_on(QUOTAS, timeout, true, async |mut quotas| {
+            quotas.change_quota(request.clone()).await
+        })
+        .await
+        .map(|(response, _)| response.into_inner())
+    }
+
+    /// Returns all quotas, and their use as the nodes have last reported it.
+    ///
+    /// # Errors
+    /// No leader responded in time, or the caller lacks the role `monitor`.
+    pub async fn quotas(&self, timeout: Duration) -> Result<wire::ListQuotasResponse, Error> {
+        let request = wire::ListQuotasRequest {
+            cluster_id: self.cluster.clone(),
+        };
+        self.call_leader_on(QUOTAS, timeout, false, async |mut quotas| {
+            quotas.list_quotas(request.clone()).await
+        })
+        .await
+        .map(|(response, _)| response.into_inner())
+    }
+}
+
+/// Requests to the masters' scaling controller, which splits shards automatically.
+impl Masters {
+    /// Returns the policy of automatic splitting, and the shards that are too large or hot.
+    ///
+    /// # Errors
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`, and [`Cause::Refused`] if the
+    /// masters refuse the caller or are too old.
+    pub async fn scaling(&self, timeout: Duration) -> Result<wire::ScalingStatus, Error> {
+        let request = wire::GetScalingRequest {
+            cluster_id: self.cluster.clone(),
+        };
+        self.call_leader_on(SCALING, timeout, false, async |mut scaling| {
+            scaling.get_scaling(request.clone()).await
+        })
+        .await
+        .map(|(response, _)| response.into_inner())
+    }
+
+    /// Turns automatic splitting on or off, or changes its thresholds. With `dry_run`, only returns
+    /// the resulting policy.
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    pub async fn change_scaling(
+        &self,
+        request: wire::ChangeScalingRequest,
+        timeout: Duration,
+    ) -> Result<wire::ChangeScalingResponse, Error> {
+        let request = wire::ChangeScalingRequest {
+            cluster_id: self.cluster.clone(),
+            ..request
+        };
+        self.call_leader_on(SCALING, timeout, !request.dry_run, async |mut scaling| {
+            scaling.change_scaling(request.clone()).await
+        })
+        .await
+        .map(|(response, _)| response.into_inner())
+    }
+}
+
+/// Requests whether a node or master may stop now.
+// All three calls are idempotent, so they are retried like reads.
+impl Masters {
+    /// Returns whether `process` may stop now, without taking a permit.
+    ///
+    /// # Errors
+    /// - [`Cause::NoSuch`]: the node or master does not exist.
+    /// - [`Cause::NoLeader`]: no leader responds within `timeout`.
+    /// - [`Cause::Refused`]: the masters refuse the caller, or are too old.
+    pub async fn check_stop(
+        &self,
+        process: Process,
+        timeout: Duration,
+    ) -> Result<wire::StopResponse, Error> {
+        let called = self.call_leader_on(STOPS, timeout, false, async |mut stops| {
+            stops.check_stop(self.stop_request(process)).await
+        });
+        Ok(called.await?.0.into_inner())
+    }
+
+    /// Returns whether `process` may stop now. With a yes, it counts as stopped in every other
+    /// verdict, until it has restarted or its permit expires.
+    ///
+    /// # Errors
+    /// As [`Masters::check_stop`]. The process may then have a permit all the same.
+    pub async fn take_stop_permit(
+        &self,
+        process: Process,
+        timeout: Duration,
+    ) -> Result<wire::StopResponse, Error> {
+        let called = self.call_leader_on(STOPS, timeout, false, async |mut stops| {
+            stops.take_stop_permit(self.stop_request(process)).await
+        });
+        Ok(called.await?.0.into_inner())
+    }
+
+    /// Ends the permit of a process that will not stop after all, if it has one.
+    ///
+    /// # Errors
+    /// As [`Masters::check_stop`].
+    pub async fn release_stop_permit(
+        &self,
+        process: Process,
+        timeout: Duration,
+    ) -> Result<wire::StopResponse, Error> {
+        let called = self.call_leader_on(STOPS, timeout, false, async |mut stops| {
+            stops.release_stop_permit(self.stop_request(process)).await
+        });
+        Ok(called.await?.0.into_inner())
+    }
+
+    fn stop_request(&self, process: Process) -> wire::StopRequest {
+        wire::StopRequest {
+            cluster_id: self.cluster.clone(),
+            process: Some(process),
+            is_forwarded: false,
+        }
     }
 }

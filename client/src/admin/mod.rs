@@ -19,19 +19,15 @@
 pub(crate) mod access;
 mod access_versions;
 mod compaction;
-mod copies;
 mod leader;
 mod masters;
 mod monitor;
 mod process;
-mod quotas;
 pub mod restore;
 mod sample;
-mod scaling;
 mod shards;
 mod sizes;
 mod status;
-mod stops;
 mod wait;
 
 use catena_proto::alarm_subject::AlarmSubject;

@@ -14,8 +14,9 @@ use catena_proto::call::{CallResponse, WriteResponse};
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::op::{Command, Outcome, WriteOp};
+use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::transaction::batch_of;
+use catena_proto::withdrawal::{is_withdrawn, withdrawal};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -23,7 +24,6 @@ use crate::call::request::Consistency;
 use crate::call::response::Value;
 use crate::call::unary::{invalid_response, waiting_permit};
 use crate::call::validate::{check_command, check_key};
-use crate::call::withdraw::Abandoned;
 use crate::context::{ClientContext, Operation, Step, Target};
 use crate::error::detail::NO_ROUTE;
 use crate::limits::{
@@ -31,7 +31,7 @@ use crate::limits::{
 };
 use crate::node::Node;
 use crate::pipe::Request;
-use crate::plan::retry::{AttemptError, Kind};
+use crate::plan::retry::{AttemptError, Kind, needs_withdrawal};
 use crate::plan::session::NoRequestId;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::session::RequestIdGuard;
@@ -523,6 +523,71 @@ fn detach(mut value: Value) -> Value {
         value.value = Bytes::copy_from_slice(&value.value);
     }
     value
+}
+
+/// A write that has given up.
+pub(super) struct Abandoned<'a> {
+    pub(super) command: &'a Command,
+    pub(super) key: &'a Bytes,
+    pub(super) request: RequestId,
+    /// The number of results without a position when the write began.
+    pub(super) follows: u64,
+    pub(super) error: Error,
+}
+
+/// The withdrawal of a write that gives up after an attempt without a response (rule E3).
+impl ClientContext {
+    /// Returns the definite result of a write, or else its error. With `patience`, any unknown
+    /// outcome is settled, for that much longer than the write's timeout.
+    pub(super) async fn withdraw(
+        &self,
+        op: &mut Operation,
+        write: Abandoned<'_>,
+        patience: Duration,
+    ) -> Result<WriteResponse, Error> {
+        let is_wanted = needs_withdrawal(&write.error) || !patience.is_zero();
+        let cause = match write.error {
+            Error::Unknown(cause) if is_wanted => cause,
+            error => return Err(error),
+        };
+        op.prolong(patience);
+        let (key, request, command) = (write.key, write.request, withdrawal(write.key));
+        loop {
+            let chain = self.topology.chain_for(key);
+            let node = chain.as_deref().and_then(|chain| self.writer(chain, op));
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                match self.handle_missing_route(op, key, chain.as_deref()).await {
+                    Ok(_) => continue,
+                    Err(_) => return Err(Error::Unknown(cause)),
+                }
+            };
+            let now = op.now();
+            let until = op.attempt_deadline(now);
+            let result = if chain.is_head(node.id()) {
+                let body = CallBodyRef::Command(&command, Some(&request));
+                let weight = 2 * key.len() + 3 * REQUEST_OVERHEAD_BYTES_MAX;
+                let response = self.pipe_call(chain, node, body, weight, now..until).await;
+                response.and_then(|response| written(chain.shard, response))
+            } else {
+                self.write_unary((chain, node), command.clone(), Some(request), None, until)
+                    .await
+            };
+            let failure = match result {
+                Ok(response) if is_withdrawn(&response.outcome) => {
+                    return Err(Error::Failed(cause));
+                }
+                Ok(response) => {
+                    self.observe_outcome(chain, (write.command, key), &response, write.follows);
+                    return Ok(response);
+                }
+                Err(failure) => failure,
+            };
+            let step = self.handle_failure(op, failure, key, chain, node.id());
+            if step.await.is_err() {
+                return Err(Error::Unknown(cause));
+            }
+        }
+    }
 }
 
 #[cfg(test)]

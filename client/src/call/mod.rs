@@ -7,4 +7,3 @@ pub(crate) mod response;
 pub(crate) mod stamp;
 pub(crate) mod unary;
 mod validate;
-mod withdraw;

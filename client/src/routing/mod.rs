@@ -8,7 +8,6 @@ pub(crate) mod discovery;
 mod late;
 pub(crate) mod merge_timeout;
 pub(crate) mod refresh;
-pub(crate) mod resumption;
 pub(crate) mod topology;
 
 /// Returns the number of splits and merges that `client` has noticed, or more. Versions from before

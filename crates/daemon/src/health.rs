@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::{essential, ordered_start};
+use crate::essential;
 
 /// Time after which the runtime counts as stuck if it has not run a task, or a task has not
 /// yielded. Peers give up on a silent process after about as long.
@@ -31,6 +32,10 @@ const WATCH_EVERY: Duration = Duration::from_millis(200);
 const WATCHES_MAX: usize = 1024;
 /// The gRPC service name for liveness. The empty name stands for readiness.
 const LIVENESS_SERVICE: &str = "liveness";
+/// Pause between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time within which a running process accepts a connection, with the lookup of its name.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The liveness and readiness probes of one daemon. A failed probe returns its reason as the error.
 #[derive(Clone)]
@@ -72,7 +77,7 @@ impl Health {
         self.0.runtime.spawn(async move {
             let is_ready = || (health.0.readiness)().is_ok();
             tokio::select! {
-                () = ordered_start::follow(&health.0.awaits_later, is_ready, later) => {}
+                () = follow_ordered_start(&health.0.awaits_later, is_ready, later) => {}
                 () = health.stopped() => {}
             }
         });
@@ -203,4 +208,50 @@ impl health_server::Health for Health {
         let statuses = futures::stream::iter([first]).chain(changes);
         Ok(Response::new(statuses.map(Ok).boxed()))
     }
+}
+
+// Readiness under an orchestrator that starts each process only once the previous one is ready.
+//
+// A master needs a quorum, and a node its chains, so the first process would wait for the others
+// forever. A process that starts while the next one is not running therefore counts as ready,
+// until it really is or the last one runs.
+//
+// This must not let a rolling restart pass a broken process. In such a restart the next process
+// is running, and the last one, which restarts first, has no next.
+
+/// Keeps `is_waiting` true while this process counts as ready only so that later ones are started.
+/// `later` returns their addresses in order, and none as long as they are unknown.
+pub(crate) async fn follow_ordered_start(
+    is_waiting: &AtomicBool,
+    is_ready: impl Fn() -> bool,
+    later: impl Fn() -> Vec<String>,
+) {
+    while !is_ready() {
+        let has_waited = is_waiting.load(Ordering::Relaxed);
+        let later = later();
+        let awaited = if has_waited {
+            later.last()
+        } else {
+            later.first()
+        };
+        if let Some(addr) = awaited {
+            if is_running(addr).await {
+                break;
+            }
+            if !is_waiting.swap(true, Ordering::Relaxed) {
+                tracing::info!(
+                    next = addr,
+                    "reporting ready, so that the next pod is started"
+                );
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    is_waiting.store(false, Ordering::Relaxed);
+}
+
+/// Sends no request, so that a process that refuses this one's certificate also counts as running.
+async fn is_running(addr: &str) -> bool {
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
+    matches!(connected, Ok(Ok(_)))
 }

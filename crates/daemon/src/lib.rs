@@ -26,7 +26,6 @@ pub mod health;
 pub mod http;
 mod may_stop;
 pub mod metrics;
-mod ordered_start;
 pub mod private_dir;
 pub mod stderr;
 

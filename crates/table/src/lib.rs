@@ -33,7 +33,6 @@ mod block;
 mod compression;
 mod cursor;
 mod data;
-mod dictionaries;
 mod filter;
 mod index;
 mod packed;

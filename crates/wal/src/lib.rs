@@ -37,7 +37,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `append`, `read`, `runs` | group commit; reads of records, also of discarded ones |
+//! | `append`, `read` | group commit; reads of records, also of discarded ones |
 //! | `recover`, `scan`, `replay` | startup; torn write or corruption; which shards are affected |
 //! | `trim`, `spare` | freeing old segments; preallocating new ones |
 //! | `frame`, `segment`, `index` | the formats; the location of each shard's records |
@@ -58,7 +58,6 @@ mod log;
 mod read;
 mod recover;
 mod replay;
-mod runs;
 mod scan;
 mod segment;
 mod spare;
@@ -67,7 +66,7 @@ mod trim;
 pub use self::disk::{Disk, DiskError, Fault, RealDisk, SECTOR_BYTES, SimDisk};
 pub use self::entry::{ENTRY_BYTES_MAX, Entry, StoredGroup};
 pub use self::error::{LogError, ReadError};
+pub use self::log::Runs;
 pub use self::log::{Log, LogOptions, SEGMENT_BYTES_MIN, SpaceLimit, Usage};
 pub use self::recover::{Recovered, RecoveredShard, Tail};
-pub use self::runs::Runs;
 pub use self::spare::make_spare;

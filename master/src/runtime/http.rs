@@ -7,6 +7,8 @@ use axum::http::HeaderMap;
 use axum::routing::get;
 use catena_daemon::may_stop_routes;
 use catena_daemon::metrics::{gauge_value, register_alarms, respond, text};
+use catena_proto::quota::LimitStatus;
+use catena_proto::range::printable;
 use catena_proto::report::MASTER_UNREACHABLE;
 use catena_proto::stop::Process;
 use catena_proto::wire;
@@ -228,12 +230,12 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     if context.is_leading() {
         register_nodes(view, &mut registry);
         register_health(view, &state, &mut registry);
-        super::copy_metrics::register(view, &mut registry);
+        register_copy_metrics(view, &mut registry);
         if let Some(status) = &view.scaling {
             register_scaling(status, &mut registry);
         }
         if let Some(quotas) = &view.quotas {
-            super::quota_metrics::register(&quotas.statuses(), &mut registry);
+            register_quota_metrics(&quotas.statuses(), &mut registry);
             open.extend(quotas.alarms());
         }
         open.extend(logged.into_iter().chain(view.rollout_hold.clone()));
@@ -242,4 +244,93 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let names = open.iter().map(|alarm| alarm.name.as_str());
     register_alarms(&mut registry, &[MASTER_UNREACHABLE], names);
     text(&registry)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ShardLabel {
+    shard: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StateLabel {
+    node: u64,
+    state: String,
+}
+
+pub(super) fn register_copy_metrics(view: &LeaderView, registry: &mut Registry) {
+    let [copies, floors] = [(); 2].map(|()| Family::<ShardLabel, Gauge>::default());
+    for chain in &view.chains {
+        let label = ShardLabel {
+            shard: chain.shard_id,
+        };
+        if let Some(count) = chain.copies {
+            copies.get_or_create(&label).set(count.into());
+        }
+        floors.get_or_create(&label).set(chain.min_copies.into());
+    }
+    registry.register(
+        "chain_copies",
+        "Number of members of each chain that are in sync and running; only on the leader",
+        copies,
+    );
+    registry.register(
+        "chain_min_copies",
+        "Floor of each chain: the members that must have a write on disk; only on the leader",
+        floors,
+    );
+    let below = view.chains.iter().filter(|chain| chain.is_below_floor);
+    registry.register(
+        "chains_below_floor",
+        "Number of chains that refuse writes because they are below their floor; only on the leader",
+        ConstGauge::new(gauge_value(below.count())),
+    );
+    let chains = view.chains.iter();
+    let single = chains.filter(|c| c.replicas_wanted > 1 && c.copies.is_some_and(|n| n <= 1));
+    registry.register(
+        "chains_single_copy",
+        "Number of chains that have fallen to one running copy or none; only on the leader",
+        ConstGauge::new(gauge_value(single.count())),
+    );
+    let states = Family::<StateLabel, Gauge>::default();
+    for node in view.nodes.iter().filter(|node| !node.health.is_empty()) {
+        let (node, state) = (node.node_id, node.health.clone());
+        states.get_or_create(&StateLabel { node, state }).set(1);
+    }
+    registry.register(
+        "node_state",
+        "1 for the state of each node: healthy, slow, stalled, evicted or probation; only on the \
+         leader",
+        states,
+    );
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct LimitLabel {
+    subject: String,
+    measure: &'static str,
+}
+
+pub(super) fn register_quota_metrics(statuses: &[LimitStatus<'_>], registry: &mut Registry) {
+    let [used, limits] = [(); 2].map(|()| Family::<LimitLabel, Gauge>::default());
+    for status in statuses {
+        let label = LimitLabel {
+            subject: printable(status.subject),
+            measure: status.measure.name(),
+        };
+        for (family, value) in [(&used, status.used), (&limits, status.limit)] {
+            if let Some(value) = value {
+                family.get_or_create(&label).set(gauge_value(value));
+            }
+        }
+    }
+    registry.register(
+        "quota_used",
+        "Size of each prefix with a quota, and rate of each user with a limit; only on the leader",
+        used,
+    );
+    registry.register(
+        "quota_limit",
+        "Limit on the size of a prefix or the rate of a user; only on the leader",
+        limits,
+    );
 }

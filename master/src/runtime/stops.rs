@@ -11,7 +11,7 @@ use crate::control::stop::{MasterStanding, STOP_PERMIT_LIFETIME, may_stop};
 use crate::leader::Leader;
 use crate::leader::stops::StopDecisions;
 use crate::runtime::clock;
-use crate::runtime::view::stops::response;
+use crate::runtime::view::response;
 use crate::state::{Change, MasterState};
 
 /// The effect that a request has on the process's permit.

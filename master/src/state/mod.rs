@@ -21,23 +21,12 @@
 //! - `backed_up`: the state that a restore of keys carries;
 //! - `access`: users, roles and revoked certificates;
 //! - `quotas`: the limits of prefixes and users;
-//! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
+//! - [`history`], [`event`]: the delta history and the event log;
 //! - `ledger`: the past failures and removals that budgets and waits depend on;
-//! - `lost_members`, `stop_permits`: what readiness and planned stops depend on;
+//! - `stop_permits`: what planned stops depend on;
 //! - `invariants`: the checks after each command.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-
-use catena_proto::config::{
-    Acceptance, ChainConfig, ClusterConfig, ConfigPosition, Delta, DeltaItem,
-};
-use catena_proto::ids::{ClusterId, Generation, NodeId, ShardId};
-use catena_proto::shared_map::SharedMap;
-use serde::{Deserialize, Serialize};
-
 mod access;
-mod audit;
 mod backed_up;
 pub mod bootstrap;
 mod cluster;
@@ -46,7 +35,6 @@ pub mod event;
 pub mod history;
 mod invariants;
 pub(crate) mod ledger;
-mod lost_members;
 mod mutant;
 mod quotas;
 mod restore;
@@ -54,6 +42,19 @@ pub mod rollout;
 mod settings;
 mod shards;
 pub(crate) mod stop_permits;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use catena_proto::access::Identity;
+use catena_proto::config::{
+    Acceptance, ChainConfig, ClusterConfig, ConfigPosition, Delta, DeltaItem,
+};
+use catena_proto::ids::{ClusterId, Generation, NodeId, ShardId};
+use catena_proto::level::Level;
+use catena_proto::limits::CHAIN_MEMBERS_MAX;
+use catena_proto::shared_map::SharedMap;
+use serde::{Deserialize, Serialize};
 
 pub use self::shards::boundary::ScalingStep;
 pub(crate) use self::shards::boundary::{Boundary, Origin, ScalingMemory};
@@ -561,4 +562,114 @@ mod shared {
     ) -> Result<Option<Arc<ClusterConfig>>, D::Error> {
         Ok(Option::<ClusterConfig>::deserialize(from)?.map(Arc::new))
     }
+}
+
+/// Attribution of events to the authenticated operator who caused them.
+impl MasterState {
+    /// Returns the identity that requested the event with this number, such as `admin/root`.
+    /// Returns `None` if a controller or an anonymous operator did.
+    #[must_use]
+    pub fn actor_of(&self, event_no: u64) -> Option<&str> {
+        self.events.actor_of(event_no)
+    }
+
+    /// Returns `command` with its actor, or unchanged if the cluster's level does not allow that.
+    #[must_use]
+    pub fn attributed(&self, command: Command, actor: &Identity) -> Command {
+        if !self.supports_access() {
+            return command;
+        }
+        let change = Change::Audited {
+            actor: actor.to_string(),
+            change: Box::new(command.change),
+        };
+        Command { change, ..command }
+    }
+
+    /// Applies `change`, and records `actor` for each event that it logs.
+    fn audited(
+        &mut self,
+        command: &Command,
+        actor: &str,
+        change: &Change,
+    ) -> Result<Applied, Refused> {
+        let before = self.events.newest();
+        let applied = match change {
+            Change::Audited { .. } => {
+                return Err(Refused::Invalid("a command has only one actor".to_owned()));
+            }
+            // Unlike a repeated alarm, a repeated action is news, unless it was proposed twice.
+            Change::Note { subject, what } => {
+                let is_duplicate = self.events().next_back().is_some_and(|last| {
+                    (last.at, &last.action, &last.subject) == (command.at, what, subject)
+                        && self.actor_of(last.no) == Some(actor)
+                });
+                if !is_duplicate {
+                    self.log(command, what, subject);
+                }
+                Applied::Kept
+            }
+            change => self.change(&Command {
+                at: command.at,
+                by: command.by.clone(),
+                cause: command.cause.clone(),
+                change: change.clone(),
+            })?,
+        };
+        self.events.attribute_after(before, actor);
+        Ok(applied)
+    }
+}
+
+/// The members that short chains have lost, which the config lists from level 6.
+///
+/// A node is not ready while a chain that lost it is short. It cannot know that by itself: it may
+/// have been down, or have a new disk. No controller may depend on these lists.
+impl MasterState {
+    /// Returns the items that keep the lists up to date with the chains among `items`.
+    fn lost_member_items(&self, items: &[DeltaItem]) -> Vec<DeltaItem> {
+        let config = self.created_config();
+        if config.level < Level::RELEASE_0_6 {
+            return Vec::new();
+        }
+        let changed = items.iter().filter_map(|item| {
+            let DeltaItem::Chain(next) = item else {
+                return None;
+            };
+            let lost = self.lost_members(next, items);
+            let is_changed = lost != config.lost_members_of(next.shard);
+            is_changed.then_some(DeltaItem::LostMembers(next.shard, lost))
+        });
+        changed.collect()
+    }
+
+    /// Returns the nodes that `next` has lost since the chain last had its desired length.
+    fn lost_members(&self, next: &ChainConfig, items: &[DeltaItem]) -> Vec<NodeId> {
+        if next.members.len() >= self.replicas_wanted() {
+            return Vec::new();
+        }
+        let config = self.created_config();
+        // The child of a short chain lacks the same members.
+        let parent = || config.chains.get(&parent_in(items, next.shard)?);
+        let Some(held) = config.chains.get(&next.shard).or_else(parent) else {
+            return Vec::new();
+        };
+        // A member that leaves for a reordering is nearly current, and rejoins at once.
+        let order = self.shard(held.shard).map_or(&[][..], |r| r.order());
+        let members = held.members.iter().map(|member| member.node);
+        let mut lost = config.lost_members_of(held.shard).to_vec();
+        lost.retain(|node| held.position(*node).is_none());
+        lost.extend(members.filter(|node| !order.contains(node)));
+        lost.retain(|node| next.position(*node).is_none());
+        lost.drain(..lost.len().saturating_sub(CHAIN_MEMBERS_MAX));
+        lost
+    }
+}
+
+/// Returns the shard from which `items` split off `shard`.
+fn parent_in(items: &[DeltaItem], shard: ShardId) -> Option<ShardId> {
+    items.iter().find_map(|item| match item {
+        DeltaItem::Parent { child, parent } if *child == shard => Some(*parent),
+        _ => None,
+    })
 }

@@ -1,6 +1,6 @@
 //! Conversion of chains, nodes, settings, cluster configurations and deltas (`config.proto`).
 
-use super::{ParseError, bounded, counted, each, id_bytes, lost_members, merge};
+use super::{ParseError, bounded, counted, each, id_bytes};
 use crate::config::{
     Candidate, ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange,
     Learner, MasterInfo, Member, NodeInfo, Settings,
@@ -11,9 +11,10 @@ use crate::ids::{
     ShardId,
 };
 use crate::level::{Level, ProtocolRange};
-use crate::merge::RETIRED_MAX;
+use crate::limits::{self, CHAIN_MEMBERS_MAX, SHARDS_MAX};
+use crate::merge::{MergePlan, RETIRED_MAX, RetiredShard};
 use crate::shared_map::SharedMap;
-use crate::{limits, wire};
+use crate::wire;
 
 impl From<&Member> for wire::Member {
     fn from(member: &Member) -> Self {
@@ -345,15 +346,15 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             merges: config
                 .merges
                 .iter()
-                .map(|(right, plan)| merge::encode_merge(*right, Some(plan)))
+                .map(|(right, plan)| encode_merge(*right, Some(plan)))
                 .collect(),
             retired: config
                 .retired
                 .iter()
-                .map(|(shard, retired)| merge::encode_retired(*shard, Some(retired)))
+                .map(|(shard, retired)| encode_retired(*shard, Some(retired)))
                 .collect(),
             floors: (!config.floors.is_unset()).then(|| wire::Floors::from(&config.floors)),
-            lost_members: lost_members::encode_all(&config.lost_members),
+            lost_members: encode_all_lost_members(&config.lost_members),
             quotas: (!config.quotas.is_unset()).then(|| (&config.quotas).into()),
         }
     }
@@ -392,11 +393,11 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
         learners.sort();
         let (mut merges, mut retired) = (SharedMap::new(), SharedMap::new());
         for entry in counted("merges", from.merges, limits::SHARDS_MAX)? {
-            let (right, plan) = merge::parse_merge(entry)?;
+            let (right, plan) = parse_merge(entry)?;
             merges.insert(right, plan.ok_or(ParseError::Missing("merged"))?);
         }
         for entry in counted("retired", from.retired, RETIRED_MAX)? {
-            let (shard, found) = merge::parse_retired(entry)?;
+            let (shard, found) = parse_retired(entry)?;
             retired.insert(shard, found.ok_or(ParseError::Missing("into_shard_id"))?);
         }
         let config = Self {
@@ -424,7 +425,7 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
             floors: from
                 .floors
                 .map_or(Ok(Floors::default()), Floors::try_from)?,
-            lost_members: lost_members::parse_all(from.lost_members)?,
+            lost_members: parse_all_lost_members(from.lost_members)?,
             quotas: from.quotas.unwrap_or_default().try_into()?,
         };
         config.check()?;
@@ -468,13 +469,11 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 DeltaItem::Floors(floors) => Item::Floors(floors.into()),
                 DeltaItem::Quotas(quotas) => Item::Quotas(quotas.into()),
                 DeltaItem::LostMembers(shard, nodes) => {
-                    Item::LostMembers(lost_members::encode(*shard, nodes))
+                    Item::LostMembers(encode_lost_members(*shard, nodes))
                 }
-                DeltaItem::Merge(right, plan) => {
-                    Item::Merge(merge::encode_merge(*right, plan.as_ref()))
-                }
+                DeltaItem::Merge(right, plan) => Item::Merge(encode_merge(*right, plan.as_ref())),
                 DeltaItem::Retired(shard, retired) => {
-                    Item::Retired(merge::encode_retired(*shard, retired.as_ref()))
+                    Item::Retired(encode_retired(*shard, retired.as_ref()))
                 }
             }),
         }
@@ -514,15 +513,15 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::Floors(floors) => Self::Floors(floors.try_into()?),
             Item::Quotas(quotas) => Self::Quotas(quotas.try_into()?),
             Item::LostMembers(from) => {
-                let (shard, nodes) = lost_members::parse(from)?;
+                let (shard, nodes) = parse_lost_members(from)?;
                 Self::LostMembers(shard, nodes)
             }
             Item::Merge(from) => {
-                let (right, plan) = merge::parse_merge(from)?;
+                let (right, plan) = parse_merge(from)?;
                 Self::Merge(right, plan)
             }
             Item::Retired(from) => {
-                let (shard, retired) = merge::parse_retired(from)?;
+                let (shard, retired) = parse_retired(from)?;
                 Self::Retired(shard, retired)
             }
             Item::Parent(split) => Self::Parent {
@@ -579,4 +578,91 @@ impl TryFrom<wire::Delta> for ParsedDelta {
         }
         Ok(Self { delta, refused })
     }
+}
+
+pub(super) fn encode_lost_members(shard: ShardId, nodes: &[NodeId]) -> wire::LostMembers {
+    wire::LostMembers {
+        shard_id: shard.get(),
+        node_ids: nodes.iter().map(|node| node.get()).collect(),
+    }
+}
+
+pub(super) fn parse_lost_members(
+    from: wire::LostMembers,
+) -> Result<(ShardId, Vec<NodeId>), ParseError> {
+    let nodes = counted("node_ids", from.node_ids, CHAIN_MEMBERS_MAX)?;
+    let nodes = nodes.into_iter().map(NodeId::new).collect();
+    Ok((ShardId::new(from.shard_id), nodes))
+}
+
+pub(super) fn encode_all_lost_members(
+    lost: &SharedMap<ShardId, Vec<NodeId>>,
+) -> Vec<wire::LostMembers> {
+    let entries = lost.iter();
+    entries
+        .map(|(shard, nodes)| encode_lost_members(*shard, nodes))
+        .collect()
+}
+
+pub(super) fn parse_all_lost_members(
+    from: Vec<wire::LostMembers>,
+) -> Result<SharedMap<ShardId, Vec<NodeId>>, ParseError> {
+    let entries = counted("lost_members", from, SHARDS_MAX)?.into_iter();
+    let entries = entries.filter(|entry| !entry.node_ids.is_empty());
+    entries.map(parse_lost_members).collect()
+}
+
+pub(super) fn encode_merge(right: ShardId, plan: Option<&MergePlan>) -> wire::PendingMerge {
+    wire::PendingMerge {
+        right_shard_id: right.get(),
+        right_epoch: plan.map_or(0, |plan| plan.right_epoch.get()),
+        start_key: plan.map(|plan| plan.start.clone()).unwrap_or_default(),
+        merged: plan.map(|plan| (&plan.merged).into()),
+    }
+}
+
+pub(super) fn parse_merge(
+    from: wire::PendingMerge,
+) -> Result<(ShardId, Option<MergePlan>), ParseError> {
+    let right = ShardId::new(from.right_shard_id);
+    let Some(merged) = from.merged else {
+        return Ok((right, None));
+    };
+    let plan = MergePlan {
+        right_epoch: Epoch::new(from.right_epoch),
+        start: from.start_key,
+        merged: merged.try_into()?,
+    };
+    plan.check()?;
+    Ok((right, Some(plan)))
+}
+
+pub(super) fn encode_retired(shard: ShardId, retired: Option<&RetiredShard>) -> wire::RetiredShard {
+    wire::RetiredShard {
+        shard_id: shard.get(),
+        start_key: retired
+            .map(|retired| retired.start.clone())
+            .unwrap_or_default(),
+        into_shard_id: retired.map(|retired| retired.into.get()),
+        recovered_epoch: retired.map_or(0, |retired| retired.recovered.get()),
+        config_version: retired.map_or(0, |retired| retired.version.get()),
+    }
+}
+
+pub(super) fn parse_retired(
+    from: wire::RetiredShard,
+) -> Result<(ShardId, Option<RetiredShard>), ParseError> {
+    if from.start_key.len() > limits::KEY_BYTES_MAX {
+        return Err(ParseError::Invalid {
+            field: "start_key",
+            why: format!("it exceeds {} bytes", limits::KEY_BYTES_MAX),
+        });
+    }
+    let retired = from.into_shard_id.map(|into| RetiredShard {
+        start: from.start_key,
+        into: ShardId::new(into),
+        recovered: Epoch::new(from.recovered_epoch),
+        version: ConfigVersion::new(from.config_version),
+    });
+    Ok((ShardId::new(from.shard_id), retired))
 }

@@ -3,13 +3,14 @@
 use bytes::{Bytes, BytesMut};
 
 use super::chain::{link, link_ref, origin};
-use super::salvage::damaged_in;
-use super::transaction_record::{open_in, open_out};
+use super::transaction_record::{open_in, open_out, span_in};
 use super::{ParseError, bounded, counted};
 use crate::access::SessionOwner;
+use crate::config::KeyRange;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
 use crate::message::{SessionState, SlotState, StatePage, StateRow};
 use crate::packed_rows::PackedRows;
+use crate::salvage::{DAMAGED_RANGES_MAX, Salvage};
 use crate::transaction::OPEN_RECORDS_MAX;
 use crate::{limits, record, wire};
 
@@ -232,4 +233,49 @@ pub(super) fn session_in(from: wire::SessionRow) -> Result<SessionState, ParseEr
         used: LogTime::new(from.used_log_ms),
         slots: slots.into_iter().map(slot).collect::<Result<_, _>>()?,
     })
+}
+
+impl From<KeyRange> for wire::KeySpan {
+    fn from(range: KeyRange) -> Self {
+        Self {
+            start_key: range.start,
+            end_key: range.end,
+        }
+    }
+}
+
+impl TryFrom<wire::KeySpan> for KeyRange {
+    type Error = ParseError;
+
+    fn try_from(from: wire::KeySpan) -> Result<Self, ParseError> {
+        span_in(Some(from))
+    }
+}
+
+pub(super) fn damaged_in(from: Vec<wire::KeySpan>) -> Result<Vec<KeyRange>, ParseError> {
+    let spans = counted("damaged", from, DAMAGED_RANGES_MAX)?;
+    spans.into_iter().map(KeyRange::try_from).collect()
+}
+
+impl From<Salvage> for wire::Salvage {
+    fn from(salvage: Salvage) -> Self {
+        Self {
+            covered: Some(salvage.covered.into()),
+            rows: salvage.rows.into_iter().map(row_out).collect(),
+            damaged: salvage.damaged.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl TryFrom<wire::Salvage> for Salvage {
+    type Error = ParseError;
+
+    fn try_from(from: wire::Salvage) -> Result<Self, ParseError> {
+        let rows = counted("rows", from.rows, limits::SCAN_PAGE_ROWS_MAX)?;
+        Ok(Self {
+            covered: span_in(from.covered)?,
+            rows: rows.into_iter().map(row_in).collect::<Result<_, _>>()?,
+            damaged: damaged_in(from.damaged)?,
+        })
+    }
 }

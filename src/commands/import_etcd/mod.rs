@@ -4,29 +4,36 @@
 #![allow(clippy::disallowed_methods, reason = "runtime: progress by the clock")]
 
 mod args;
-mod cluster_checks;
 mod report;
 mod users;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use catena_client::admin::ClusterView;
 use catena_client::admin::restore::raise_versions_in;
 use catena_client::{Client, Options, Seq};
 use catena_daemon::clock::wall_ms;
+use catena_etcd::REQUEST_BYTES_DEFAULT;
 use catena_etcd::import::{
     Import, ImportError, Imported, LastStep, Progress, Source, Stage, Target,
 };
-use catena_proto::limits::VERSION_MARGIN;
+use catena_proto::level::Level;
+use catena_proto::limits::{VERSION_FLOOR_MAX, VERSION_MARGIN};
+use catena_proto::wire::NodeStatusResponse;
+use catena_security::AuthMode;
+use futures::{StreamExt, stream};
 
 pub(super) use self::args::Args;
 use self::report::ProgressDisplay;
 use self::users::{NewUsers, read_passwords};
 use super::admin::version_floor::VersionFloor;
 use super::data::room::{EvictionArgs, Room};
+use crate::cli::Global;
+use crate::cli::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
-use crate::cli::{Global, cluster};
 
 const NAME: &str = "import-etcd";
 /// The longest wait for the listeners to load their index.
@@ -106,12 +113,12 @@ impl Run<'_> {
         let prefix = args.prefix.clone().map(Bytes::from).or(running);
         let prefix = prefix.unwrap_or_default();
         let (mut source, view) = tokio::try_join!(self.connect(&prefix), cluster::poll(global))?;
-        cluster_checks::check_ready(&view, &args.namespace)?;
+        check_ready(&view, &args.namespace)?;
         if !args.allow_open && (source.has_login() || args.etcd_cert_file.is_some()) {
-            cluster_checks::check_closed(&view, global).await?;
+            check_closed(&view, global).await?;
         }
-        source.request_bytes_max = cluster_checks::request_bytes_max(&view, &args.namespace);
-        let index_bytes_max = cluster_checks::index_bytes_max(&view);
+        source.request_bytes_max = request_bytes_max(&view, &args.namespace);
+        let index_bytes_max = index_bytes_max(&view);
         let users = NewUsers::plan(
             (args, global),
             &source,
@@ -131,7 +138,7 @@ impl Run<'_> {
             report: &mut |progress| display.show(progress),
         };
         let revision = source.revision().await?;
-        cluster_checks::check_revision(revision)?;
+        check_revision(revision)?;
         let mut size = None;
         if is_new || args.dry_run {
             let mut room = Room::of(NAME, view.config.clone(), EvictionArgs::default())?;
@@ -363,4 +370,85 @@ fn failure(error: ImportError) -> Failure {
         ),
     };
     Failure::new(exit, code, NAME, error.to_string(), help)
+}
+
+fn statuses(view: &ClusterView) -> impl Iterator<Item = &NodeStatusResponse> {
+    view.nodes.values().flat_map(|node| &node.status)
+}
+
+/// Checks that all nodes know imports, and that one has a listener for `namespace`. Otherwise the
+/// clients would find another namespace, which is open and empty.
+fn check_ready(view: &ClusterView, namespace: &str) -> Result<(), Failure> {
+    if Level::new(view.config.level) < Level::RELEASE_0_6 {
+        let why = "an import needs catena 0.6 on every node and master";
+        let help = "finish the upgrade, as docs/operations/upgrades.md describes";
+        return Err(Failure::new(Exit::Failed, "refused", NAME, why, help));
+    }
+    let served = statuses(view).map(|status| status.etcd_namespace.as_str());
+    let served = BTreeSet::from_iter(served.filter(|name| !name.is_empty()));
+    if served.contains(namespace) {
+        return Ok(());
+    }
+    let why = format!("no node serves the namespace `{namespace}` to etcd clients");
+    let mut help = "set `etcd_listen` and `etcd_namespace` in the nodes' configs".to_owned();
+    if !served.is_empty() {
+        let names = Vec::from_iter(served).join(" or ");
+        help = format!("pass --namespace {names}, or {help}");
+    }
+    Err(Failure::new(Exit::NotFound, "not_found", NAME, why, help))
+}
+
+/// Returns the limit of the index on the node with the least memory. Any node may get a listener.
+fn index_bytes_max(view: &ClusterView) -> u64 {
+    let budgets =
+        statuses(view).filter_map(|status| Some(status.usage.as_ref()?.memory_budget_bytes));
+    budgets.filter(|bytes| *bytes > 0).min().unwrap_or(u64::MAX)
+}
+
+/// Returns the largest request that every listener of `namespace` accepts.
+fn request_bytes_max(view: &ClusterView, namespace: &str) -> usize {
+    let listeners = statuses(view).filter(|status| status.etcd_namespace == namespace);
+    let least = listeners.map(|status| status.etcd_request_bytes_max).min();
+    let least = least.and_then(|bytes| usize::try_from(bytes).ok());
+    least.unwrap_or(0).max(REQUEST_BYTES_DEFAULT)
+}
+
+/// Checks that versions can continue above etcd's `revision`.
+fn check_revision(revision: i64) -> Result<(), Failure> {
+    let revision_max = VERSION_FLOOR_MAX - VERSION_MARGIN;
+    if revision.cast_unsigned() <= revision_max {
+        return Ok(());
+    }
+    let why =
+        format!("etcd is at revision {revision}; Catena can continue from {revision_max} at most");
+    let help = "copy the keys without their revisions, with `etcdctl make-mirror`";
+    Err(Failure::new(Exit::Failed, "too_large", NAME, why, help))
+}
+
+/// Checks that every node that responds refuses callers without credentials.
+async fn check_closed(view: &ClusterView, global: &Global) -> Result<(), Failure> {
+    let connector = &global.connector()?;
+    let nodes = view.nodes.iter().filter(|(_, node)| node.status.is_ok());
+    let asked = nodes.map(|(id, node)| async move {
+        (
+            id,
+            connector
+                .security_status_at(&node.info.addr, global.timeout)
+                .await,
+        )
+    });
+    let mut replies = stream::iter(asked).buffered(REQUESTS_IN_FLIGHT_MAX);
+    while let Some((id, status)) = replies.next().await {
+        let auth = status.map_err(|error| Failure::read(NAME, &error))?.auth;
+        if auth != AuthMode::Enforce.name() {
+            let why = format!(
+                "etcd demands credentials, and node {id} has `auth = \"{auth}\"`, so anyone could \
+                 read and change the copy"
+            );
+            let help = "secure the cluster as docs/operations/security.md describes, or pass \
+                        --allow-open, with --users none if the cluster has no TLS";
+            return Err(Failure::new(Exit::Failed, "refused", NAME, why, help));
+        }
+    }
+    Ok(())
 }

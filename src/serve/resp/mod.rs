@@ -3,35 +3,41 @@
 
 mod access;
 mod metrics;
-mod peers;
-mod quotas;
 mod stores;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_chainnode::runtime::{ProbeHandler, RunningNode};
-use catena_chainnode::scale_to_memory;
+use bytes::Bytes;
+use catena_chainnode::runtime::{ProbeHandler, Prober, RunningNode};
+use catena_chainnode::{QuotaChanger, RelayError, scale_to_memory};
 use catena_daemon::essential;
 use catena_etcd::LevelSource;
 use catena_platform::process::Process;
+use catena_proto::ids::NodeId;
+use catena_proto::limits::BATCH_OPS_MAX;
+use catena_proto::node_quotas::{NodeQuotas, PrefixStatus};
+use catena_proto::quota::QuotaChange;
+use catena_proto::wire::{RespAddress, SentinelProbe, SentinelReport};
 use catena_resp::{
-    Access, Node, OpenAccess, Server, server_of, set_database_quotas, set_level_source, watch_peers,
+    Access, Address, DatabaseQuotas, Denied, Node, OpenAccess, Peers, Report, Server, on_evicted,
+    on_probe, server_of, set_database_quotas, set_level_source, watch_peers,
 };
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::access::UserAccess;
-use self::peers::OtherListeners;
-use self::quotas::{LocalQuotas, report_evictions};
 use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
@@ -199,5 +205,135 @@ impl RespService for Service {
 
     fn accepts_plaintext_passwords(&self) -> bool {
         self.plaintext_passwords
+    }
+}
+
+/// The listeners of the other nodes.
+#[derive(Debug)]
+struct OtherListeners(Arc<Prober>);
+
+impl Peers for OtherListeners {
+    fn nodes(&self) -> Vec<NodeId> {
+        self.0.nodes()
+    }
+
+    fn probe(&self, node: NodeId, master: Option<Address>) -> BoxFuture<'static, Option<Report>> {
+        let prober = Arc::clone(&self.0);
+        Box::pin(async move {
+            let (info, report) = prober.probe(node, master.map(to_wire)).await?;
+            let address = from_wire(report.address?)?;
+            is_for_other_hosts(&address, &info.addr).then_some(Report {
+                serving_since_us: report.serving_since_us,
+                address,
+            })
+        })
+    }
+}
+
+impl ProbeHandler for Service {
+    fn on_probe(&self, probe: SentinelProbe) -> SentinelReport {
+        let master = probe.master.and_then(from_wire);
+        let report = on_probe(&self.server, NodeId::new(probe.node_id), master);
+        report.map_or_else(SentinelReport::default, |report| SentinelReport {
+            address: Some(to_wire(report.address)),
+            serving_since_us: report.serving_since_us,
+        })
+    }
+}
+
+fn to_wire(address: Address) -> RespAddress {
+    RespAddress {
+        host: address.host,
+        port: address.port.into(),
+    }
+}
+
+fn from_wire(address: RespAddress) -> Option<Address> {
+    Some(Address {
+        host: address.host,
+        port: address.port.try_into().ok()?,
+    })
+}
+
+/// Returns false for a listener on loopback whose node, at `grpc`, may be on another host. This
+/// node's clients would reach something else at that address.
+fn is_for_other_hosts(listener: &Address, grpc: &str) -> bool {
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    !is_loopback(&listener.host)
+        || advertise::split(grpc).is_some_and(|(host, _)| is_loopback(&host))
+}
+
+/// Passes the keys that the node evicts on to its listener, until the node is gone.
+async fn report_evictions(server: Server, mut evictions: Receiver<Bytes>) {
+    loop {
+        let mut rows = match evictions.recv().await {
+            Ok(row) => vec![row],
+            Err(RecvError::Lagged(_)) => continue,
+            Err(RecvError::Closed) => return,
+        };
+        rows.extend(std::iter::from_fn(|| evictions.try_recv().ok()).take(BATCH_OPS_MAX - 1));
+        on_evicted(&server, rows).await;
+    }
+}
+
+#[derive(Debug)]
+struct LocalQuotas {
+    view: Arc<dyn NodeQuotas>,
+    changer: QuotaChanger,
+}
+
+impl LocalQuotas {
+    fn of(node: &RunningNode) -> Self {
+        Self {
+            view: node.quotas(),
+            changer: QuotaChanger::new(node.relay()),
+        }
+    }
+}
+
+impl DatabaseQuotas for LocalQuotas {
+    fn status(&self, prefix: &[u8]) -> Option<PrefixStatus> {
+        self.view.prefix(prefix)
+    }
+
+    fn change(&self, change: QuotaChange, actor: String) -> BoxFuture<'_, Result<(), Denied>> {
+        Box::pin(self.changer.change(change, actor).map_err(|error| {
+            Denied(match error {
+                RelayError::Refused(_) => format!("ERR CONFIG SET failed - {error}"),
+                RelayError::NoLeader | RelayError::Busy => {
+                    format!(
+                        "UNAVAILABLE CONFIG SET changed nothing, and may be sent again: {error}"
+                    )
+                }
+                RelayError::Unconfirmed => {
+                    format!(
+                        "UNKNOWN CONFIG SET may or may not take effect, so send it again: {error}"
+                    )
+                }
+            })
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_on_another_hosts_loopback_is_not_named() {
+        for (host, grpc, is_named) in [
+            ("n2", "n2:7401", true),
+            ("127.0.0.1", "127.0.0.2:7401", true),
+            ("::1", "[::1]:7401", true),
+            ("127.0.0.1", "n2:7401", false),
+            ("localhost", "10.0.0.2:7401", false),
+        ] {
+            let listener = Address {
+                host: host.into(),
+                port: 6379,
+            };
+            assert_eq!(is_for_other_hosts(&listener, grpc), is_named, "{host}");
+        }
     }
 }

@@ -20,9 +20,7 @@
 
 mod entry;
 mod index;
-mod large;
 mod ring;
-mod shard;
 #[cfg(test)]
 mod tests;
 
@@ -32,10 +30,11 @@ use std::num::NonZero;
 use bytes::Bytes;
 use foldhash::quality::RandomState;
 use parking_lot::{Mutex, RwLock};
+use quick_cache::Weighter;
+use quick_cache::unsync::Cache;
 
-use self::index::Hash;
-use self::large::LargeValues;
-use self::shard::Shard;
+use self::index::{Hash, Index};
+use self::ring::{Ring, UNIT_BYTES};
 use super::prefetch::prefetch;
 use super::{RowChange, StoredRow};
 
@@ -56,6 +55,13 @@ const PREFETCHED_BYTES: usize = 128;
 const LARGE_DIVISOR: usize = 4;
 /// The granularity with which they take it, because each change locks all shards.
 const LARGE_STEP_BYTES: u64 = 1 << 20;
+/// Divisor of the cache size that gives the size of the index: one slot per 64-byte row.
+const INDEX_DIVISOR: usize = 8;
+/// The most entries that the hand passes to make room for one row, while readers of the shard wait:
+/// this many, and one for each [`UNITS_PER_STEP`] of the row. If that is not enough, it is not
+/// cached.
+const HAND_STEPS_MAX: u16 = 32;
+const UNITS_PER_STEP: u16 = 2;
 
 /// A cache of decoded rows with a bounded size.
 pub(super) struct RowCache {
@@ -303,5 +309,152 @@ impl RowCache {
             .iter()
             .fold(0_u64, |bits, hash| bits | 1 << self.shard_no(*hash));
         (0..self.shards.len()).filter(move |no| bits >> no & 1 == 1)
+    }
+}
+
+// The cached values that are too large for the ring. A reader shares them instead of copying.
+//
+// The ring has the rest of such a row, and so decides whether the value is current: a value is
+// inserted and read only under the lock of its row's shard. One whose row has left the ring stays
+// here until it is replaced or evicted.
+
+#[derive(Clone)]
+struct Size;
+
+impl Weighter<Box<[u8]>, Bytes> for Size {
+    fn weight(&self, key: &Box<[u8]>, value: &Bytes) -> u64 {
+        (key.len() + value.len()) as u64
+    }
+}
+
+struct LargeValues {
+    values: Mutex<Cache<Box<[u8]>, Bytes, Size>>,
+    bytes_max: usize,
+}
+
+impl LargeValues {
+    fn new(bytes_max: usize) -> Self {
+        let values = Cache::with_weighter(bytes_max as u64, Size);
+        Self {
+            values: Mutex::new(values),
+            bytes_max,
+        }
+    }
+
+    /// Returns true if `value` would leave room for others.
+    const fn accepts(&self, value: &[u8]) -> bool {
+        value.len() <= self.bytes_max / 2
+    }
+
+    #[cold]
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.values.lock().get(key).cloned()
+    }
+
+    /// Replaces the value of `key`. `value` must not keep a larger buffer alive.
+    fn insert(&self, key: &[u8], value: Bytes) {
+        self.values.lock().insert(key.into(), value);
+    }
+
+    fn clear(&self) {
+        let _freed_without_the_lock = Vec::from_iter(self.values.lock().drain());
+    }
+
+    fn bytes(&self) -> u64 {
+        self.values.lock().weight()
+    }
+}
+
+/// The contents of a shard, which one lock guards.
+struct Shard {
+    index: Index,
+    ring: Ring,
+    clears: u32,
+    hasher: RandomState,
+    /// The entry that is being moved.
+    moved: Vec<u8>,
+}
+
+impl Shard {
+    fn new(bytes: usize, hasher: RandomState) -> Self {
+        Self {
+            index: Index::new(bytes / INDEX_DIVISOR),
+            ring: Ring::new(bytes - bytes / INDEX_DIVISOR),
+            clears: 0,
+            hasher,
+            moved: Vec::new(),
+        }
+    }
+
+    /// Returns a number that differs whenever the row of `hash` may have changed in the store.
+    fn changes(&self, hash: Hash) -> u32 {
+        self.clears.wrapping_add(self.index.changes(hash))
+    }
+
+    /// Returns bytes that start with the entry of `hash`.
+    fn find(&self, hash: Hash) -> Option<&[u8]> {
+        self.ring.at(self.index.find(hash)?)
+    }
+
+    /// Returns true if caching the row would evict nothing.
+    fn has_room_for(&self, key: &[u8], row: Option<&StoredRow>) -> bool {
+        entry::units(key, row).is_some_and(|units| self.ring.has_room(units))
+    }
+
+    /// Replaces any entry of `key` with `row`, or only removes it if there is no room for the row.
+    fn put(&mut self, hash: Hash, key: &[u8], row: Option<&StoredRow>) {
+        let Some(units) = entry::units(key, row) else {
+            return self.index.remove(hash);
+        };
+        let held = self.index.find(hash).and_then(|at| self.ring.at_mut(at));
+        if let Some(held) = held.filter(|held| entry::capacity(held) >= units) {
+            return entry::encode(held, entry::capacity(held), key, row);
+        }
+        self.index.remove(hash);
+        if self.make_room(units)
+            && let Some(space) = self.append(hash, units)
+        {
+            entry::encode(space, units, key, row);
+        }
+    }
+
+    /// Moves the ring's hand ahead of an entry of `units`. Each entry that it passes is moved to
+    /// the newest end if it has been read since it was added, and is otherwise left to be
+    /// overwritten.
+    fn make_room(&mut self, units: u16) -> bool {
+        for _ in 0..HAND_STEPS_MAX + units / UNITS_PER_STEP {
+            let Some((position, held)) = self.ring.at_hand(units) else {
+                return true;
+            };
+            let capacity = entry::capacity(held);
+            let held = &held[..usize::from(capacity) * UNIT_BYTES];
+            let hash = Hash::new(self.hasher.hash_one(entry::key(held)));
+            let is_hot = self.index.was_read(hash, position);
+            let mut moved = std::mem::take(&mut self.moved);
+            if is_hot {
+                held.clone_into(&mut moved);
+            }
+            self.ring.advance_hand(capacity);
+            if is_hot {
+                self.index.remove(hash);
+                if let Some(space) = self.append(hash, capacity) {
+                    space.copy_from_slice(&moved);
+                }
+            }
+            self.moved = moved;
+        }
+        false
+    }
+
+    /// Returns the space of a new entry for a hash that the index does not have.
+    fn append(&mut self, hash: Hash, units: u16) -> Option<&mut [u8]> {
+        if self.ring.is_worn_out() {
+            self.index.clear();
+            self.ring.restart();
+        }
+        let first_position = self.ring.first_position();
+        let (position, space) = self.ring.allocate(units)?;
+        self.index.insert(hash, position, first_position);
+        Some(space)
     }
 }

@@ -4,15 +4,11 @@ mod checkpoint;
 mod damage;
 mod expiry_index;
 mod handover;
-mod merge;
 mod prefix_sizes;
-mod salvage;
 mod shifts;
 mod size;
-mod split;
 mod transfer;
 mod view;
-mod wipe;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -34,12 +30,8 @@ pub(crate) use self::checkpoint::read_checkpoint;
 use self::handover::Handover;
 use self::shifts::Shifts;
 use self::view::StoreView;
-use super::blocking::{
-    WriterLock, {self},
-};
-use super::meta::{
-    MetaKey, {self},
-};
+use super::blocking::{self, WriterLock};
+use super::meta::{self, MetaKey};
 use super::range_set::RangeSet;
 use super::row_cache::RowCache;
 use super::store::{ChangeList, Reads, Space, Store, span_of};
@@ -583,6 +575,207 @@ fn walk_prefix(
     visit: &mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>,
 ) -> Result<(), EngineError> {
     reads.walk(Space::Meta, span_of(&prefix_range(prefix)), false, visit)
+}
+
+/// The engine's side of a shard merge: one commit that rewrites no row.
+impl<S: Store> StoreEngine<S> {
+    /// See [`crate::engine::Engine::merge`].
+    fn merge_shards(
+        &self,
+        left: ShardId,
+        left_start: &Bytes,
+        progress: &Progress,
+        merge: &MergeRecord,
+    ) -> Result<bool, EngineError> {
+        let _writer = self.writer.lock();
+        // A repair that began before the merge has an old deadline, and the wrong index.
+        self.watched_key.lock().take();
+        let right = merge.seal.shard;
+        // Its index must have all its entries. The masters wait for that, so it normally has.
+        if self.step_handover_of(right)? {
+            return Ok(false);
+        }
+        let mut changes = ChangeList::default();
+        put_progress(&mut changes, left, progress);
+        put_progress(&mut changes, right, &Progress::default());
+        self.end_sessions(left, right, &mut changes)?;
+        let handover = Handover::of_merge(left, merge);
+        handover.put(&mut changes);
+
+        let merged = KeyRange {
+            start: left_start.clone(),
+            end: merge.range.end.clone(),
+        };
+        let mut shifts = Shifts::clone(&self.shifts());
+        shifts.add(&merge.range, merge.shift_ms());
+        shifts.prune(&merged, &self.store.snapshot());
+        self.commit_with_shifts(changes, shifts)?;
+        self.handovers.lock().push(handover);
+        Ok(true)
+    }
+
+    /// Removes the sessions of both shards, and gives the left one the right one's dependencies.
+    fn end_sessions(
+        &self,
+        left: ShardId,
+        right: ShardId,
+        changes: &mut ChangeList,
+    ) -> Result<(), EngineError> {
+        let view = self.snapshot_view();
+        let inherited = view.dependencies(right)?.into_iter();
+        let inherited = Vec::from_iter(inherited.map(SessionRowChange::Dependency));
+        let mut entries = self.session_entries(left, &inherited)?;
+        for shard in [left, right] {
+            walk_prefix(&view.reads, &meta::sessions_prefix(shard), &mut |key, _| {
+                let is_kept = matches!(
+                    MetaKey::decode(&key),
+                    Some(MetaKey::Transaction(..) | MetaKey::Dependency { .. })
+                );
+                if shard == right || !is_kept {
+                    entries.insert(key.to_vec(), None);
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        // The merge record itself depends on all of the right log.
+        let (shard, named) = (left, right);
+        entries.insert(MetaKey::Dependency { shard, named }.encode(), None);
+        for (key, payload) in &entries {
+            changes.meta(key, payload.as_deref());
+        }
+        Ok(())
+    }
+}
+
+/// The engine's side of a shard split: one commit that reads no row.
+impl<S: Store> StoreEngine<S> {
+    /// See [`crate::engine::Engine::split`].
+    fn split_shard(
+        &self,
+        parent: ShardId,
+        batch: &Batch,
+        child: ShardId,
+        range: &KeyRange,
+    ) -> Result<(), EngineError> {
+        let _writer = self.writer.lock();
+        self.finish_merge_of(child, parent)?;
+        let sessions = self.session_entries(parent, &batch.sessions)?;
+        let mut changes = self.encode_batch(parent, batch, &sessions)?;
+        put_progress(&mut changes, child, &batch.progress);
+        self.copy_sessions(parent, &sessions, child, &mut changes)?;
+        let handovers = self.plan_handovers(parent, child, range, &mut changes);
+        // A repair that began in the parent would write its index entry there.
+        self.watched_key.lock().take_if(|key| range.contains(key));
+        if self.damaged.read().within(range).next().is_some() {
+            self.wipes.fetch_add(1, Ordering::SeqCst);
+        }
+        self.commit_batch(batch, changes)?;
+        *self.handovers.lock() = handovers;
+        Ok(())
+    }
+
+    /// Replaces the child's sessions with the parent's, as they are once `pending` is committed.
+    fn copy_sessions(
+        &self,
+        parent: ShardId,
+        pending: &MetaEntries,
+        child: ShardId,
+        changes: &mut ChangeList,
+    ) -> Result<(), EngineError> {
+        let (from, to) = (meta::sessions_prefix(parent), meta::sessions_prefix(child));
+        let in_child = |key: &[u8]| [&to, &key[from.len()..]].concat();
+        let snapshot = self.store.snapshot();
+        let mut entries = MetaEntries::new();
+        walk_prefix(&snapshot, &to, &mut |key, _| {
+            entries.insert(key.to_vec(), None);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        // A corrupt entry is copied as it is, so that the child detects it as the parent would.
+        let mut corrupt: BTreeMap<Vec<u8>, Bytes> = BTreeMap::new();
+        walk_prefix(&snapshot, &from, &mut |key, raw| {
+            if !pending.contains_key(&key[..]) {
+                match meta::payload(&key, &raw) {
+                    Ok(payload) => drop(entries.insert(in_child(&key), Some(payload.to_vec()))),
+                    Err(_) => drop(corrupt.insert(in_child(&key), raw)),
+                }
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        for (key, payload) in pending {
+            entries.insert(in_child(key), payload.clone());
+        }
+        for (key, raw) in &corrupt {
+            entries.remove(key);
+            changes.raw(Space::Meta, key, Some(raw));
+        }
+        for (key, payload) in &entries {
+            changes.meta(key, payload.as_deref());
+        }
+        Ok(())
+    }
+}
+
+/// Wipes a shard, and finishes a wipe that a crash has interrupted.
+impl<S: Store> StoreEngine<S> {
+    /// See [`crate::engine::Engine::wipe`].
+    fn wipe_shard(
+        &self,
+        shard: ShardId,
+        range: &KeyRange,
+        progress: &Progress,
+    ) -> Result<(), EngineError> {
+        let _writer = self.writer.lock();
+        self.finish_handovers(shard)?;
+        let mut changes = ChangeList::with_capacity(2, 2 * META_ENTRY_BYTES);
+        put_progress(&mut changes, shard, progress);
+        changes.meta(
+            &MetaKey::Wipe(shard).encode(),
+            Some(&meta::encode_wipe(range)),
+        );
+        changes.commit_to(&self.store)?;
+        // A repair that reads the new count must not find the old progress.
+        self.wipes.fetch_add(1, Ordering::SeqCst);
+        self.finish_wipe(shard, range)
+    }
+
+    fn unfinished_wipes(&self) -> Result<Vec<(ShardId, KeyRange)>, EngineError> {
+        let mut found = Vec::new();
+        let snapshot = self.store.snapshot();
+        walk_prefix(&snapshot, &meta::wipes_prefix(), &mut |key, raw| {
+            let range = meta::decode_wipe(meta::payload(&key, &raw)?);
+            match (MetaKey::decode(&key), range) {
+                (Some(MetaKey::Wipe(shard)), Some(range)) => found.push((shard, range)),
+                _ => return Err(meta::corrupt(&key)),
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    /// Removes the shard's sessions, expiry index and rows, then its damaged ranges, its shifts and
+    /// the record of the wipe.
+    fn finish_wipe(&self, shard: ShardId, range: &KeyRange) -> Result<(), EngineError> {
+        let sessions = prefix_range(&meta::sessions_prefix(shard));
+        let due = prefix_range(&meta::expiry_prefix(shard));
+        // Every new replica starts with a wipe, which should not cost the others their cached rows.
+        let has_rows = self.store.snapshot().may_have(Space::Rows, span_of(range));
+        let removed = self.store.remove_ranges(&[
+            (Space::Meta, span_of(&sessions)),
+            (Space::Meta, span_of(&due)),
+            (Space::Rows, span_of(range)),
+        ]);
+        // Also after a failure, which may have removed some rows.
+        if let Some(cache) = self.cache.as_ref().filter(|_| has_rows) {
+            cache.clear();
+        }
+        removed?;
+        self.end_damage(std::slice::from_ref(range))?;
+        let mut changes = ChangeList::with_capacity(1, META_ENTRY_BYTES);
+        changes.meta(&MetaKey::Wipe(shard).encode(), None);
+        let mut shifts = Shifts::clone(&self.shifts());
+        shifts.clear(range);
+        self.commit_with_shifts(changes, shifts)
+    }
 }
 
 #[cfg(test)]

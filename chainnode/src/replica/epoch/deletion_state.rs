@@ -10,8 +10,8 @@
 
 use catena_proto::ids::Seq;
 
-use crate::replica::log::descent::Descent;
 use crate::replica::log::engine_state::EngineState;
+use crate::replica::log::meta::Descent;
 use crate::replica::log::meta_writes::MetaWrites;
 use crate::replica::{Apply, Outputs, Recovered, StateProgress};
 

@@ -7,7 +7,7 @@ use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
 use super::in_force::InForce;
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::{Event, Handover, Meta, Mutant, Outputs, Replica};
 
 impl Replica {

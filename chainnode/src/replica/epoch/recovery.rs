@@ -4,7 +4,7 @@
 use catena_proto::config::{ChainConfig, Member};
 use catena_proto::ids::{Epoch, Seq};
 
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::{Identity, Replica};
 
 impl Identity {

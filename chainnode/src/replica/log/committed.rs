@@ -5,7 +5,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::record::Group;
 
-use super::descent::Descent;
+use super::meta::Descent;
 use super::window as log;
 use crate::replica::{Replica, WATCH_READ_BYTES, WatchEnd};
 

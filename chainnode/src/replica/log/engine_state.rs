@@ -3,7 +3,7 @@
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Origin, Seq};
 
-use super::descent::Descent;
+use super::meta::Descent;
 use super::meta_writes::MetaWrites;
 use crate::replica::{Meta, Outputs, StateProgress, TransferCursor};
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use catena_proto::ids::Epoch;
 
-use super::descent::Descent;
+use super::meta::Descent;
 use super::meta::Meta;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::{MetaNo, Mutant, Outputs, Persist};

@@ -2,7 +2,6 @@
 
 pub(super) mod clock;
 pub(super) mod committed;
-pub(super) mod descent;
 pub(super) mod engine_state;
 mod inherited;
 pub(super) mod key_index;

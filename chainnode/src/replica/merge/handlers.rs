@@ -9,7 +9,7 @@ use super::left::TakeOver;
 use super::{MergeInput, MergeRequest, Offer};
 use crate::replica::advance::Applier;
 use crate::replica::expiry::Expiry;
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::{Apply, Event, Meta, Mutant, Outputs, Replica};
 
 impl Replica {

@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 
 use super::Taken;
 use crate::replica::condition::Ownership;
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::log::positions::Positions;
 use crate::replica::log::window::{LogWindow, Origins};
 use crate::replica::session::sessions::Sessions;

@@ -1,5 +1,4 @@
 //! Sessions, which deduplicate retries, and their eviction and owners (rules E).
 
-pub(super) mod eviction;
 pub(super) mod ownership;
 pub(super) mod sessions;

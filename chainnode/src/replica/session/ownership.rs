@@ -17,7 +17,7 @@ use catena_proto::record::SessionChange;
 use catena_proto::restore::RestoredRow;
 use catena_proto::turn::GrantRequest;
 
-use crate::replica::writer::Writer;
+use crate::replica::Writer;
 use crate::replica::{Mutant, PrereadRows, Refusal, ReplyTo, Request};
 
 /// A client's request to the head, with its caller.

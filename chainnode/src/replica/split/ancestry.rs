@@ -2,7 +2,7 @@
 
 use catena_proto::ids::{Epoch, Seq};
 
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::log::meta_writes::MetaWrites;
 
 #[derive(Clone, Debug)]

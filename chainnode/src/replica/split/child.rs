@@ -13,14 +13,14 @@ use catena_proto::message::{Body, SessionState};
 use catena_proto::time::Mono;
 use catena_proto::transaction::OpenRecord;
 
+use crate::replica::Writer;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::clock::LogClock;
-use crate::replica::log::descent::Descent;
 use crate::replica::log::engine_state::EngineState;
+use crate::replica::log::meta::Descent;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
-use crate::replica::writer::Writer;
 use crate::replica::{Meta, Mutant, Outputs, Recovered, Replica, StateProgress};
 
 /// The lowest bit of a session ID that the shard's ID changes (P6). IDs stay below 2^53, which a

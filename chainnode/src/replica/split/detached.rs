@@ -9,7 +9,7 @@ use catena_proto::ids::{Epoch, Seq};
 use catena_proto::level::Level;
 
 use super::parent::is_wider;
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::{Meta, Mutant, Replica};
 
 impl Meta {

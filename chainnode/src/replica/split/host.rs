@@ -10,7 +10,7 @@ use catena_proto::config::{ChainConfig, ChainPhase, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
 
-use crate::replica::merge::host::{self as merge, MergesAtStart};
+use crate::replica::merge::{self, MergesAtStart};
 use crate::replica::{Handover, Input, Meta, Recovered, Replica, Startup, StateProgress};
 
 /// The replicas of one node.

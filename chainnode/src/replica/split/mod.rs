@@ -4,13 +4,11 @@
 //! |---|---|
 //! | `parent`, `child`, `host` | the parent's, the child's and the node's part of a split |
 //! | `splits` | the stages of a parent's unfinished splits |
-//! | `cede` | giving up keys without a fork (P5) |
 //! | `ancestry` | a child's dependence on its parent |
 //! | `past_forks`, `rebuild` | repeating forks after the engine has lost them (P4) |
 //! | `salvage`, `orphan` | splits that meet a recovery or a restore of the masters (P7 to P9) |
 
 pub(super) mod ancestry;
-pub(super) mod cede;
 pub(super) mod child;
 mod detached;
 pub(super) mod host;

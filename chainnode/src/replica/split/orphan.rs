@@ -14,7 +14,7 @@ use catena_proto::ids::{Epoch, Seq};
 use super::parent::is_wider;
 use crate::replica::condition::Ownership;
 use crate::replica::epoch::in_force::InForce;
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::{Event, Meta, Mutant, Outputs, Replica, StateProgress};
 
 impl Meta {

@@ -14,7 +14,7 @@ use catena_proto::level::Level;
 use super::child::Fork;
 use super::parent::is_wider;
 use super::past_forks;
-use crate::replica::merge::host::MergesAtStart;
+use crate::replica::merge::MergesAtStart;
 use crate::replica::{Recovered, StagedCopy};
 
 /// The facts about its node that a replica needs at its start.

@@ -13,7 +13,7 @@ use catena_proto::level::Level;
 
 use super::child::Fork;
 use super::parent::is_before;
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::{Meta, Mutant, Replica};
 
 /// A parent's response to a child that a recovery has chosen, and that has no data (P8).

@@ -8,7 +8,7 @@ use catena_proto::time::Mono;
 
 use super::{Install, StagedCopy, Staging, StagingOp, StagingResult};
 use crate::replica::link::state_transfer::{Transfer, last_key, row_bytes};
-use crate::replica::log::descent::Descent;
+use crate::replica::log::meta::Descent;
 use crate::replica::split::parent::is_wider;
 use crate::replica::{Event, Meta, Mutant, Outputs, Replica, TransferCursor};
 

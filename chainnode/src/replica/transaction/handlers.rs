@@ -18,9 +18,9 @@ use super::queue::turns::holder_of;
 use super::queue::waiting::Waiting;
 use super::queue::{Rank, Waiter, Work};
 use super::tenure_log::TenureLog;
+use crate::replica::Writer;
 use crate::replica::write::appender::Appender;
 use crate::replica::write::head::Arrival;
-use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Reply, ReplyTo, Submission};
 
 impl Writer<'_> {

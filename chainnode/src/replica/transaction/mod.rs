@@ -11,7 +11,6 @@
 //! | `table`, `lock_index` | the open prepares and decisions, and their locks (T10) |
 //! | `io` | what a replica asks of its node, and the responses |
 //! | `tenure`, `tenure_log` | the head's identity and limits, and its log as transactions see it |
-//! | `outbox` | the messages that wait for a commit |
 //! | `pace` | the recent duration of commits and locks, for timeouts |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
@@ -20,7 +19,6 @@ mod handlers;
 mod inputs;
 pub(super) mod io;
 mod lock_index;
-mod outbox;
 mod pace;
 mod participant;
 mod queue;
@@ -31,15 +29,18 @@ mod tenure_log;
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use catena_proto::ids::{Epoch, Origin, Seq};
 use catena_proto::time::Mono;
-use catena_proto::transaction::{OpenRecord, Transaction, TransactionPayload};
+use catena_proto::transaction::{
+    OpenRecord, Transaction, TransactionBody, TransactionPayload, Vote,
+};
 
 use self::coordinator::Coordinator;
 use self::coordinator::resolutions::Resolutions;
-use self::outbox::Outbox;
+use self::io::TransactionOutput;
 use self::pace::Pace;
 use self::participant::lock_ages::LockAges;
 use self::queue::Queue;
@@ -47,6 +48,7 @@ use self::queue::ranks::Ranks;
 use self::status::TransactionCounts;
 use self::table::Table;
 use self::tenure::Tenure;
+use crate::replica::Outputs;
 
 /// Interval at which a head with transactions checks their timeouts, and repeats an attempt that
 /// found a shard unavailable.
@@ -174,4 +176,71 @@ pub(crate) fn give_up_at(now: Mono, deadline: Mono) -> Mono {
     // A timeout is noticed at the next tick, so the margin is a few ticks. A short deadline keeps
     // three quarters of its time.
     now.plus((left - (left / 4).min(3 * TICK)).min(REQUEST_WAIT_MAX))
+}
+
+#[derive(Clone, Debug, Default)]
+struct Outbox {
+    /// In the order of the positions that they wait for.
+    messages: VecDeque<(Seq, TransactionOutput)>,
+    bytes: usize,
+}
+
+impl Outbox {
+    #[inline]
+    fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    /// Returns the size of the messages, in bytes. It grows while the chain does not commit.
+    const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds a message that waits for `seq`, which must be the end of the log.
+    fn push(&mut self, seq: Seq, message: TransactionOutput) {
+        self.bytes += weight(&message);
+        self.messages.push_back((seq, message));
+    }
+
+    fn send_up_to(&mut self, last: Seq, out: &mut Outputs) {
+        while let Some((_, message)) = self.messages.pop_front_if(|(seq, _)| *seq <= last) {
+            self.bytes -= weight(&message);
+            out.transactions.push(message);
+        }
+    }
+
+    /// Asserts the invariants that hold between steps. `last` is the end of the log.
+    fn check_invariants(&self, last: Seq) {
+        assert!(
+            self.messages
+                .back()
+                .map_or(self.bytes == 0, |(seq, _)| *seq <= last),
+            "T3, T7, T8: a message waits for a record that is in the log"
+        );
+    }
+
+    /// Turns the votes into refusals, so that their coordinators need not wait for a timeout. Each
+    /// other message is repeated by the next head, or is a response to one that is repeated.
+    fn withdraw(self, out: &mut Outputs) {
+        for (_, mut message) in self.messages {
+            if let TransactionOutput::Respond {
+                body: TransactionBody::Vote { vote, .. },
+                ..
+            } = &mut message
+            {
+                *vote = Vote::Unavailable;
+                out.transactions.push(message);
+            }
+        }
+    }
+}
+
+fn weight(message: &TransactionOutput) -> usize {
+    let body = match message {
+        TransactionOutput::Send { body, .. } | TransactionOutput::Respond { body, .. } => {
+            body.weight()
+        }
+        _ => 0,
+    };
+    size_of::<TransactionOutput>() + body
 }

@@ -18,9 +18,9 @@ use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::growth::Proposal;
 use super::record_batch::{RecordBatch, session_record};
 use super::waiters::PendingReply;
+use crate::replica::Writer;
 use crate::replica::condition::{Condition, Ownership};
 use crate::replica::session::sessions::RequestStatus;
-use crate::replica::writer::Writer;
 use crate::replica::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission,
 };

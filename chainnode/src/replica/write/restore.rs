@@ -9,7 +9,7 @@ use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::restore::RestoredRow;
 use catena_proto::time::Mono;
 
-use crate::replica::writer::Writer;
+use crate::replica::Writer;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica};
 
 impl Replica {

@@ -15,7 +15,7 @@ use catena_proto::message::Shortage;
 use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;
 use super::space_need::{SpaceNeed, need_of};
-use crate::replica::writer::Writer;
+use crate::replica::Writer;
 use crate::replica::{Mutant, Refusal, Replica};
 
 /// A replica's knowledge of full disks in its chain.

@@ -9,7 +9,7 @@ use catena_proto::transaction::batch_of;
 use catena_proto::withdrawal::is_withdrawal;
 
 use super::batch::{RecordContext, decide_batch};
-use crate::replica::writer::Writer;
+use crate::replica::Writer;
 use crate::replica::{KeyState, Refusal, Reply, Request};
 
 impl Writer<'_> {

@@ -1,22 +1,28 @@
 //! The `/metrics` endpoint. Gauges are sampled at each scrape, which keeps them off the data path.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, Response};
 use catena_backup::ship::Shipper;
-use catena_daemon::metrics::{gauge_value as gauge, register_alarms, respond, text};
-use catena_proto::report::{DISK_FULL, DISK_LOW};
+use catena_daemon::metrics::{gauge_value as gauge, gauge_value, register_alarms, respond, text};
+use catena_proto::config::Role;
+use catena_proto::ids::ShardId;
+use catena_proto::report::{DISK_FULL, DISK_LOW, ReplicaRole};
+use catena_proto::time::Mono;
 use catena_security::Security;
 use futures::future::BoxFuture;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::engine_metrics;
-use super::replica_metrics::ReplicaTotals;
-use super::transaction_metrics::{TransactionCounters, TransactionTotals};
+use crate::engine::EngineStats;
+use crate::replica::{Replica, Status};
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::{Metrics, ShardLabel};
@@ -30,6 +36,30 @@ use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::disk_space::SpaceState;
 use crate::runtime::storage::throttle::RepairThrottle;
+
+/// The name and help of each counter, in the order of [`Counts`].
+const COUNTERS: [(&str, &str); 5] = [
+    (
+        "transactions_decided",
+        "Transactions across shards whose outcome the node has logged as the head of their home",
+    ),
+    (
+        "transaction_attempts_aborted",
+        "Attempts of transactions that the node has aborted for a conflict or an unavailable shard",
+    ),
+    (
+        "transaction_lock_waits",
+        "Writes, prepares and requests for turns that have waited for a lock or a turn",
+    ),
+    (
+        "turns_granted",
+        "Turns on contended keys that the node has granted",
+    ),
+    (
+        "turns_expired",
+        "Turns that have run out because their holder has sent no batch in time",
+    ),
+];
 
 /// The metrics registry and the sources of its gauges.
 pub(crate) struct MetricsContext {
@@ -168,7 +198,7 @@ fn render(ctx: &MetricsContext, counters: &mut TransactionCounters) -> String {
     totals.register(&mut registry);
     transactions.register(counters, &mut registry);
     sample_alarms(ctx, totals.fenced, blocked_heads, &mut registry);
-    engine_metrics::register(ctx.storage.engine.stats(), &mut registry);
+    register_engine_metrics(ctx.storage.engine.stats(), &mut registry);
     metrics.encode() + &text(&registry) + &text(&ctx.extra_metrics)
 }
 
@@ -209,4 +239,217 @@ pub(crate) fn route(ctx: MetricsContext) -> (Router, MetricsPage) {
     };
     let routes = Router::new().route("/metrics", axum::routing::get(scrape));
     (routes, page)
+}
+
+/// Adds the values of `stats` to the registry of one scrape.
+pub(super) fn register_engine_metrics(stats: EngineStats, registry: &mut Registry) {
+    registry.register(
+        "memtable_bytes",
+        "Size of the applied changes that are not flushed to the state on disk yet",
+        ConstGauge::new(gauge_value(stats.memtable_bytes)),
+    );
+    registry.register(
+        "state_sorted_runs",
+        "Sorted runs in the state; a read from disk may search each one",
+        ConstGauge::new(gauge_value(stats.sorted_runs)),
+    );
+    registry.register(
+        "state_rewrite_backlog_bytes",
+        "Size of the tables that are still to be rewritten: those in the format of catena 0.4, from \
+         level 5 on, and those that were left uncompressed under load",
+        ConstGauge::new(gauge_value(stats.legacy_bytes + stats.compression_backlog_bytes)),
+    );
+    registry.register(
+        "memtable_flushes",
+        "Flushes of the memtable",
+        ConstCounter::new(stats.flushes),
+    );
+    registry.register(
+        "compactions",
+        "Compactions that have finished, including manual ones",
+        ConstCounter::new(stats.compactions),
+    );
+    registry.register(
+        "compaction_written_bytes",
+        "Size of the tables that compactions have written",
+        ConstCounter::new(stats.compaction_written_bytes),
+    );
+    registry.register(
+        "compaction_seconds",
+        "Time spent in compaction",
+        ConstCounter::new(stats.compaction_time.as_secs_f64()),
+    );
+    registry.register(
+        "write_stall_seconds",
+        "Time for which flushes have waited for compaction",
+        ConstCounter::new(stats.write_stall_time.as_secs_f64()),
+    );
+}
+
+/// The totals of one scrape.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaTotals {
+    pub(super) fenced: usize,
+    members: usize,
+    not_serving: usize,
+    sessions: usize,
+    shard_sessions_max: usize,
+}
+
+impl ReplicaTotals {
+    pub(super) fn add(&mut self, status: &Status) {
+        self.fenced += usize::from(status.fenced.is_some());
+        let ReplicaRole::Member(role) = status.standing else {
+            return;
+        };
+        self.members += 1;
+        self.not_serving += usize::from(!status.serving_reads);
+        // Every member has the sessions. Only the head counts them, so that nodes can be summed.
+        if matches!(role, Role::Head | Role::Solo) {
+            self.sessions += status.sessions;
+            self.shard_sessions_max = self.shard_sessions_max.max(status.sessions);
+        }
+    }
+
+    /// Adds the totals to the registry of one scrape.
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let gauges = [
+            (
+                "replicas",
+                "Chains of which the node is a member",
+                self.members,
+            ),
+            (
+                "replicas_not_serving",
+                "Chains of which the node is a member and would refuse a linearizable read",
+                self.not_serving,
+            ),
+            (
+                "sessions",
+                "Open sessions in the shards of which the node is the head",
+                self.sessions,
+            ),
+            (
+                "shard_sessions_max",
+                "Most open sessions in one shard of which the node is the head",
+                self.shard_sessions_max,
+            ),
+        ];
+        for (name, help, value) in gauges {
+            registry.register(name, help, ConstGauge::new(gauge_value(value)));
+        }
+    }
+}
+
+type Counts = [u64; COUNTERS.len()];
+
+/// The counters between scrapes. A plain sum would decrease when a replica is deleted.
+#[derive(Debug, Default)]
+pub(super) struct TransactionCounters {
+    last_seen: BTreeMap<ShardId, Counts>,
+    totals: Counts,
+}
+
+impl TransactionCounters {
+    fn advance(&mut self, current: BTreeMap<ShardId, Counts>) {
+        for (shard, counts) in &current {
+            let before = self.last_seen.get(shard).copied().unwrap_or_default();
+            for ((total, count), before) in self.totals.iter_mut().zip(counts).zip(before) {
+                // A lower count is that of a new replica of the shard.
+                *total += count.checked_sub(before).unwrap_or(*count);
+            }
+        }
+        self.last_seen = current;
+    }
+}
+
+/// The totals of one scrape.
+#[derive(Debug, Default)]
+pub(super) struct TransactionTotals {
+    counts: BTreeMap<ShardId, Counts>,
+    prepares: usize,
+    decisions: usize,
+    open_bytes: usize,
+    waiters: usize,
+    oldest_lock: Duration,
+}
+
+impl TransactionTotals {
+    pub(super) fn add(&mut self, shard: ShardId, replica: &Replica, now: Mono) {
+        let status = replica.transaction_status(now);
+        let counts = status.counts;
+        let counts = [
+            counts.decided,
+            counts.aborted_attempts,
+            counts.lock_waits,
+            counts.turns,
+            counts.expired_turns,
+        ];
+        self.counts.insert(shard, counts);
+        // Every member has the open records. Only the head counts them, so that nodes can be summed.
+        if replica.is_head() {
+            self.prepares += status.prepares;
+            self.decisions += status.decisions;
+            self.open_bytes += status.open_bytes;
+            self.waiters += status.waiters;
+            let age = status.oldest_lock.map(|(age, _)| age);
+            self.oldest_lock = self.oldest_lock.max(age.unwrap_or_default());
+        }
+    }
+
+    /// Adds the totals to the registry of one scrape.
+    pub(super) fn register(self, counters: &mut TransactionCounters, registry: &mut Registry) {
+        counters.advance(self.counts);
+        for ((name, help), total) in COUNTERS.into_iter().zip(counters.totals) {
+            registry.register(name, help, ConstCounter::new(total));
+        }
+        for (name, help, value) in [
+            (
+                "transaction_open_prepares",
+                "Prepares that hold locks in the shards of which the node is the head",
+                self.prepares,
+            ),
+            (
+                "transaction_open_decisions",
+                "Decisions that wait for acknowledgments in the shards of which the node is the head",
+                self.decisions,
+            ),
+            (
+                "transaction_open_bytes",
+                "Size of the open prepares and decisions in the shards of which the node is the head",
+                self.open_bytes,
+            ),
+            (
+                "transaction_waiters",
+                "Requests that wait for a lock, a turn or their rows, and the turns that are held",
+                self.waiters,
+            ),
+        ] {
+            registry.register(name, help, ConstGauge::new(gauge_value(value)));
+        }
+        registry.register(
+            "transaction_oldest_lock_seconds",
+            "Age of the oldest lock in the shards of which the node is the head",
+            ConstGauge::new(self.oldest_lock.as_secs_f64()),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_keep_the_counts_of_deleted_and_replaced_replicas() {
+        let mut counters = TransactionCounters::default();
+        let mut scrape = |replicas: &[(u64, u64)]| {
+            let counts =
+                |&(shard, count): &(u64, u64)| (ShardId::new(shard), [count; COUNTERS.len()]);
+            counters.advance(replicas.iter().map(counts).collect());
+            counters.totals[0]
+        };
+        assert_eq!(scrape(&[(1, 5), (2, 7)]), 12);
+        assert_eq!(scrape(&[(1, 6)]), 13);
+        assert_eq!(scrape(&[(1, 2), (2, 1)]), 16);
+    }
 }

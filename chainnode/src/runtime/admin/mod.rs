@@ -1,13 +1,10 @@
 //! The operator-facing services: status, manual compaction, `/metrics` and readiness.
 
 pub(crate) mod compaction;
-mod engine_metrics;
 #[cfg(feature = "testing")]
 pub(crate) mod failpoints;
 pub(crate) mod metrics_page;
 pub(crate) mod readiness;
 pub(crate) mod recovery;
-mod replica_metrics;
 pub(crate) mod service;
 mod shard_sample;
-mod transaction_metrics;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use catena_proto::errors::Reason;
+use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_security::Security;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -13,7 +16,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::requests::RequestMetrics;
-use super::stats::StatsRecorder;
 use super::utilization::Stages;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -346,5 +348,66 @@ impl Metrics {
 
     pub(crate) fn record_logged(&self, bytes: u64) {
         self.logged_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+// Request latencies and failures. Reports carry them to the masters, which judge rollouts by them.
+
+/// A latency histogram for one kind of request.
+#[derive(Debug, Default)]
+struct LatencyCounts([AtomicU64; LATENCY_BUCKETS]);
+
+impl LatencyCounts {
+    fn add(&self, count: u64, took: Duration) {
+        self.0[Latencies::bucket(took)].fetch_add(count, Ordering::Relaxed);
+    }
+
+    fn read(&self) -> Latencies {
+        let read = |at: usize| self.0[at].load(Ordering::Relaxed);
+        Latencies::new(std::array::from_fn(read))
+    }
+}
+
+/// Request statistics since the node started. Each update is cheap enough for every batch.
+#[derive(Debug, Default)]
+pub(crate) struct StatsRecorder {
+    failed: AtomicU64,
+    reads: LatencyCounts,
+    writes: LatencyCounts,
+}
+
+impl StatsRecorder {
+    /// Records `count` linearizable reads that each took `took`.
+    pub(crate) fn record_reads(&self, count: u64, took: Duration) {
+        self.reads.add(count, took);
+    }
+
+    /// Records `count` writes that each took `took`.
+    pub(crate) fn record_writes(&self, count: u64, took: Duration) {
+        self.writes.add(count, took);
+    }
+
+    /// Counts a refusal as a failure if the node is at fault, and not the request or its route.
+    pub(crate) fn record_refusal(&self, reason: Reason) {
+        let is_node_fault = matches!(
+            reason,
+            Reason::NotReady
+                | Reason::Overloaded
+                | Reason::Deadline
+                | Reason::Interrupted
+                | Reason::ReadOnly
+                | Reason::Internal
+        );
+        if is_node_fault {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn snapshot(&self) -> RequestStats {
+        RequestStats {
+            failed: self.failed.load(Ordering::Relaxed),
+            reads: self.reads.read(),
+            writes: self.writes.read(),
+        }
     }
 }

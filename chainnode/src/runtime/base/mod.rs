@@ -10,5 +10,4 @@ pub(crate) mod memory;
 pub(crate) mod metrics;
 pub(crate) mod reasons;
 pub(crate) mod requests;
-pub(crate) mod stats;
 pub(crate) mod utilization;

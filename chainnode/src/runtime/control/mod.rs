@@ -2,13 +2,9 @@
 //! Serving never depends on these modules.
 
 pub(crate) mod alarms;
-mod leader_access;
-mod leader_audit;
 pub(crate) mod leader_quotas;
 pub(crate) mod leader_relay;
 mod leader_search;
-mod load_report;
-mod master_reach;
 pub(crate) mod masters;
 pub(crate) mod report;
 pub(crate) mod subscription;

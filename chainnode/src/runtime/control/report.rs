@@ -1,5 +1,6 @@
 //! The node's reports to the masters: replica positions, link state, alarms and request statistics.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use catena_backup::ship::Shipper;
 use catena_platform::cpu_quota::throttled_periods;
 use catena_proto::ids::{NodeId, Seq};
 use catena_proto::limits;
-use catena_proto::load::NodeLoad;
+use catena_proto::load::{NodeLoad, SAMPLED_SHARDS_MAX, ShardLoad};
 use catena_proto::report::{
     ForwardedLinks, LinkReport, NodeHealth, PeerLatency, ReplicaReport, Report, is_disk_alarm,
 };
@@ -16,10 +17,7 @@ use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 use catena_security::Security;
 
-use super::alarms::{
-    FENCED, {self},
-};
-use super::load_report::node_load;
+use super::alarms::{self, FENCED, OverdueLock};
 use super::throttle::ThrottleWatch;
 use crate::control::acceptor::truncate;
 use crate::engine::SharedEngine;
@@ -31,7 +29,7 @@ use crate::runtime::history::History;
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::quota::QuotaState;
 use crate::runtime::state::lifecycle::{EtcdHandle, Lifecycle};
-use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::state::topology::{Shard, Topology, scope_of};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::damaged_ranges::Inquiry;
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
@@ -45,6 +43,9 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// The pause of the runtime that serves requests after which reports stop, so that the masters treat
 /// the node as dead. Overload causes shorter ones.
 const STUCK_AFTER: Duration = Duration::from_secs(4);
+/// The number of largest shards that every report samples, and the number of busiest ones. The
+/// other shards take turns, so that those which cannot be split do not hide them forever.
+const ALWAYS_SAMPLED: usize = 6;
 
 /// The sources of a report.
 pub(crate) struct ReportContext {
@@ -264,4 +265,83 @@ fn replica(ctx: &ReportContext, shard: &Shard, now: Mono) -> Option<ReplicaRepor
     report.why = truncate(report.why);
     report.is_handing_over |= ctx.engine.is_handing_over(report.shard);
     Some(report)
+}
+
+/// Returns the load for the report with the number `no`.
+pub(super) fn node_load(
+    topology: &Topology,
+    space: &SpaceState,
+    metrics: &Metrics,
+    no: u64,
+) -> NodeLoad {
+    let local: Vec<_> = topology.shards.read().values().cloned().collect();
+    let (mut shards, mut meters, mut heads) = (Vec::new(), Vec::new(), Vec::new());
+    let config = topology.config();
+    for shard in &local {
+        let replica = shard.replica.read();
+        let Some(mut load) = shard.load(&replica) else {
+            continue;
+        };
+        if scope_of(&replica).is_some_and(|scope| scope.is_head) {
+            heads.push(shards.len());
+            load.blocking_shard = OverdueLock::of(&replica, &config).map(|lock| lock.home);
+        }
+        shards.push(load);
+        meters.push(&shard.meter);
+    }
+    for at in choose_sampled(&shards, heads, no) {
+        meters[at].add_samples(&mut shards[at]);
+    }
+    let space = space.measured();
+    NodeLoad {
+        disk_free_bytes: space.free_bytes,
+        disk_total_bytes: space.total_bytes,
+        shards,
+        utilization_percent: metrics.utilization_percent.get().try_into().ok(),
+    }
+}
+
+/// Returns those of the indices `rest` whose shards get samples in report `no`.
+fn choose_sampled(shards: &[ShardLoad], mut rest: Vec<usize>, no: u64) -> Vec<usize> {
+    if rest.len() <= SAMPLED_SHARDS_MAX {
+        return rest;
+    }
+    let measures: [fn(&ShardLoad) -> u64; 2] = [
+        |load| load.bytes,
+        |load| load.writes_per_s.saturating_add(load.reads_per_s),
+    ];
+    let mut chosen = Vec::new();
+    for measure in measures {
+        rest.select_nth_unstable_by_key(ALWAYS_SAMPLED, |at| (Reverse(measure(&shards[*at])), *at));
+        chosen.extend(rest.drain(..ALWAYS_SAMPLED));
+    }
+    rest.sort_unstable();
+    let turns: Vec<_> = rest.chunks(SAMPLED_SHARDS_MAX - chosen.len()).collect();
+    chosen.extend(turns[(no % turns.len() as u64) as usize]);
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_largest_and_busiest_shards_are_always_sampled_and_the_others_in_turn() {
+        let load = |no: u64| ShardLoad {
+            bytes: no,
+            writes_per_s: 100 - no,
+            ..ShardLoad::default()
+        };
+        let shards: Vec<_> = (0..100).map(load).collect();
+        let mut seen = BTreeSet::new();
+        for no in 0..22 {
+            let chosen = choose_sampled(&shards, (0..100).collect(), no);
+            assert!(chosen.len() <= SAMPLED_SHARDS_MAX);
+            assert!((0..6).chain(94..100).all(|at| chosen.contains(&at)));
+            seen.extend(chosen);
+        }
+        assert_eq!(seen.len(), 100);
+    }
 }

@@ -3,47 +3,49 @@
 //! Any of this may fail indefinitely without affecting serving. No request, lease or startup may
 //! wait for it.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_backup::ship::Shipper;
+use catena_proto::backoff::Backoff;
 use catena_proto::config::ConfigPosition;
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::errors::Refusal;
-use catena_proto::ids::Generation;
-use catena_proto::reachability::RELAYED;
+use catena_proto::ids::{ClusterId, Generation};
+use catena_proto::limits::{self, MASTERS_MAX};
+use catena_proto::reachability::{RELAYED, add_unreachable};
 use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
-use catena_proto::{limits, redirect, wire};
+use catena_proto::wire::audit_log_client::AuditLogClient;
+use catena_proto::{redirect, wire};
 use catena_security::Peer;
+use catena_security::exchange::Side;
 use catena_snapshots::SnapshotStore;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
-use super::master_reach::MasterReach;
-use super::masters::MasterSelector;
+use super::leader_search;
+use super::masters::{MasterSelector, jitter};
 use super::report::Reporter;
-use super::{leader_access, leader_audit, leader_search};
 use crate::control::acceptor::{AcceptError, Response, respond};
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::Input;
-use crate::runtime::access::AccessStore;
+use crate::runtime::access::{AccessStore, sync};
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::base::limits::MASTER_FRAMES_MAX;
 use crate::runtime::base::reasons::LoggedReasons;
 use crate::runtime::base::{clock, grpc};
 use crate::runtime::config::fault_switch::Mode;
 use crate::runtime::config::store::ConfigStore;
-use crate::runtime::peer::duplicates::{
-    Duplicates, {self},
-};
+use crate::runtime::peer::duplicates::{self, Duplicates};
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -67,6 +69,15 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The largest frame from a master: a full config or a delta of that size, plus its envelope.
 const FRAME_BYTES_MAX: usize = limits::CONFIG_BYTES_MAX + (1 << 20);
+/// The initial and the final value of the longest delay before the stream is reopened.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The pause after each call, which bounds a node's requests whatever its clients do.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The time limit of a call, and the pause after one that was refused or failed.
+const BACKOFF: Duration = Duration::from_secs(5);
+/// The maximum number of remembered addresses: those of the masters, and of former ones.
+const ADDRS_MAX: usize = 2 * MASTERS_MAX;
 
 /// The state that the subscription uses.
 pub(crate) struct ControlContext {
@@ -257,8 +268,7 @@ impl Control {
                 reach.set_relayed(inbound.metadata().contains_key(RELAYED));
                 *self.ctx.signals.master_channel.lock() = Some(channel.clone());
                 let (access, audit) = (Arc::clone(&self.ctx.access), Arc::clone(&self.ctx.audit));
-                let operations =
-                    leader_audit::run(&audit, self.ctx.identity.cluster, channel.clone());
+                let operations = forward_audit(&audit, self.ctx.identity.cluster, channel.clone());
                 let session = Session {
                     control: self,
                     addr,
@@ -273,7 +283,7 @@ impl Control {
                 };
                 tokio::select! {
                     ended = session.run() => ended,
-                    never = leader_access::run(&access, channel) => match never {},
+                    never = exchange_access(&access, channel) => match never {},
                     never = operations => match never {},
                 }
             }
@@ -564,5 +574,109 @@ fn ended_by(status: &Status) -> Ended {
             | tonic::Code::Aborted,
         ) => Ended::Lost(why),
         _ => Ended::ProtocolError(why),
+    }
+}
+
+/// Keeps one exchange open on the subscription's connection, if that uses TLS. Never resolves, so
+/// that no failure here can end the subscription.
+pub(super) async fn exchange_access(store: &AccessStore, channel: Channel) -> ! {
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+    let mut logged = LoggedReasons::default();
+    while store.security.dials_tls() {
+        let mut retry_after = Duration::ZERO;
+        if let Err(status) = sync::exchange(store, Side::NodeToLeader, channel.clone()).await {
+            let why = status.message();
+            if status.code() == Code::Unimplemented {
+                // An upgrade of the master starts a new subscription.
+                tracing::info!(why, "the leader does not serve an access table");
+                break;
+            }
+            if logged.is_new(why) {
+                tracing::info!(
+                    why,
+                    "cannot exchange the access table with the leader; retrying"
+                );
+            }
+            retry_after = Refusal::from_status(&status)
+                .retry_after
+                .unwrap_or_default();
+        }
+        let delay = backoff.next_delay();
+        tokio::time::sleep(retry_after + jitter(delay / 2, delay)).await;
+    }
+    std::future::pending().await
+}
+
+/// Sends one operation at a time. Never resolves, so that no failure here can end the subscription.
+pub(super) async fn forward_audit(trail: &AuditTrail, cluster: ClusterId, channel: Channel) -> ! {
+    let mut leader = AuditLogClient::new(channel);
+    loop {
+        let Some(operation) = trail.next_unsent(clock::wall_ms()) else {
+            // No notification reveals an abandoned operation.
+            let _ = tokio::time::timeout(clock::until_next(PAUSE), trail.ended.notified()).await;
+            continue;
+        };
+        let request = wire::AppendOperationRequest {
+            cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
+            operation: Some(operation.clone()),
+        };
+        let response = tokio::time::timeout(BACKOFF, leader.append_operation(request)).await;
+        let code =
+            response.map(|response| response.map_or_else(|status| status.code(), |_| Code::Ok));
+        match code {
+            Ok(Code::Ok) => {
+                trail.mark_sent(&operation);
+                tokio::time::sleep(PAUSE).await;
+            }
+            // An upgrade of the master starts a new subscription.
+            Ok(Code::Unimplemented) => std::future::pending().await,
+            Ok(Code::ResourceExhausted) => {
+                trail.mark_sent(&operation);
+                tokio::time::sleep(BACKOFF).await;
+            }
+            _ => tokio::time::sleep(BACKOFF).await,
+        }
+    }
+}
+
+// The masters that this node cannot reach. It names them when it subscribes, and a follower whose
+// leader is among them then relays the subscription instead of redirecting it.
+
+/// The node's experience with the masters' addresses.
+#[derive(Debug, Default)]
+pub(crate) struct MasterReach {
+    /// The addresses whose last connection failed or fell silent, oldest first.
+    unreachable: Mutex<VecDeque<String>>,
+    is_relayed: AtomicBool,
+}
+
+impl MasterReach {
+    pub(super) fn record(&self, addr: &str, is_reachable: bool) {
+        let mut unreachable = self.unreachable.lock();
+        unreachable.retain(|known| known != addr);
+        if !is_reachable {
+            if unreachable.len() == ADDRS_MAX {
+                unreachable.pop_front();
+            }
+            unreachable.push_back(addr.to_owned());
+        }
+    }
+
+    /// Returns a subscription request that names the unreachable masters.
+    pub(super) fn request<T>(&self, frames: T) -> Request<T> {
+        let mut request = Request::new(frames);
+        for addr in &*self.unreachable.lock() {
+            add_unreachable(request.metadata_mut(), addr);
+        }
+        request
+    }
+
+    pub(super) fn set_relayed(&self, is_relayed: bool) {
+        self.is_relayed.store(is_relayed, Ordering::Relaxed);
+    }
+
+    /// Returns true if a follower relays the current subscription.
+    pub(super) fn is_relayed(&self) -> bool {
+        self.is_relayed.load(Ordering::Relaxed)
     }
 }

@@ -6,18 +6,15 @@
 //! makes no protocol decisions.
 
 mod batcher;
-mod configs;
 mod drain;
 mod events;
 pub(crate) mod expiry;
 mod head_changes;
-mod merges;
 mod quota_wait;
 mod splits;
 mod succession;
 mod transactions;
 mod window;
-mod wipes;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -28,9 +25,10 @@ use std::time::Duration;
 
 use catena_composite::Seal;
 use catena_daemon::essential;
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
+use catena_proto::record::Group;
 use catena_proto::time::Mono;
 use catena_shares::Traffic;
 use foldhash::fast::FixedState;
@@ -46,23 +44,20 @@ use self::succession::Succession;
 use self::transactions::Exchange;
 use self::window::WriteWindow;
 use crate::control::restore_fence::RestoreFence;
+use crate::quota::{Limit, QuotaInput};
 use crate::repair::{TransferSlots, Urgency};
 use crate::replica::{
-    Apply, Event, Handover, Host, InFlight, Input, Outputs, Recovered, Replica, Reply, StagedCopy,
-    Startup, Timer,
+    Apply, Event, Handover, Host, InFlight, Input, MemoryBudget, MergeInput, Outputs, Recovered,
+    Replica, Reply, StagedCopy, Startup, Timer,
 };
-use crate::runtime::base::clock::{
-    ReusableTimer, {self},
-};
+use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::memory::AdmissionLimits;
 use crate::runtime::base::metrics::Metrics;
-use crate::runtime::peer::liveness::Peers;
+use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::packed_chunks::PackedChunks;
-use crate::runtime::peer::state_transfer::{
-    TransferSender, {self},
-};
+use crate::runtime::peer::state_transfer::{self, TransferSender};
 use crate::runtime::quota::QuotaState;
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::replies::ReplyRouter;
@@ -70,7 +65,7 @@ use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::state::work::{DriverInbox, Work, WriteMode};
-use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyWork};
+use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyWork, Wipe};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 use crate::runtime::storage::log_thread::{LogQueue, LogWork};
@@ -462,7 +457,7 @@ impl Driver {
         let mut discarded = std::mem::take(&mut out.discarded);
         for apply in out.apply.drain(..) {
             let describe =
-                || wipes::describe(self.shards.values(), id, std::mem::take(&mut discarded));
+                || describe_wipe(self.shards.values(), id, std::mem::take(&mut discarded));
             let wipe = matches!(apply, Apply::Wipe).then(describe);
             round.apply.push(self.apply.work(id, wipe, apply));
         }
@@ -598,4 +593,141 @@ async fn yield_to_ready_tasks() {
         Poll::Pending
     })
     .await;
+}
+
+/// Passes a new cluster config to the replicas.
+impl Driver {
+    /// Passes each chain config to its replica, which applies its own acceptance rule (C1).
+    fn on_config(&mut self, config: &ClusterConfig) {
+        self.links.route(config);
+        let recency = &self.ctx.topology.recency;
+        recency.configure(&config.quotas, self.ctx.admission);
+        let me = self.ctx.identity.node;
+        for chain in config.chains.values() {
+            let named = chain.position(me).is_some();
+            let learns = config.learners.iter().any(|l| {
+                l.shard == chain.shard && l.node == me && l.disk == self.ctx.identity.disk
+            });
+            if !self.shards.contains_key(&chain.shard) {
+                if !named && !learns {
+                    continue;
+                }
+                self.start_empty(chain);
+            }
+            self.pass_floor(chain.shard, config);
+            self.step(chain.shard, Input::Learn(learns));
+            self.pass_chain(chain, config);
+        }
+        self.pass_merge_plans(config);
+        if self
+            .shards
+            .keys()
+            .any(|shard| !config.chains.contains_key(shard))
+        {
+            self.stop_orphans();
+        }
+        let settings = self.ctx.settings.for_replica();
+        self.step_all(|| Input::Settings(settings));
+        let room = self.memory_per_replica();
+        self.window
+            .set_limits(room.pending, self.ctx.admission.writes_bytes());
+        self.step_all(|| Input::Room(room));
+        self.step_all(|| Input::Level(config.level));
+        self.ctx.reads.storage.engine.set_level(config.level);
+        self.step_all(|| Input::Quota(QuotaInput::Limits(Limit::all_of(&config.quotas))));
+        self.ctx.quotas.configured.notify_one();
+        self.on_disk_space();
+        self.chains_changed = true;
+    }
+
+    /// Recomputes the set of peers from both the cluster config and the replicas' configs, since
+    /// either may be newer.
+    fn update_peers(&self) {
+        let config = self.ctx.topology.config();
+        let me = self.ctx.identity;
+        let mut found = BTreeSet::new();
+        let mut add = |chain: &ChainConfig| {
+            liveness::add_chain_peers(&mut found, chain, &config.learners, me.node, me.disk);
+        };
+        config.chains.values().for_each(&mut add);
+        for shard in self.shards.values() {
+            if let Some(chain) = shard.replica.read().chain() {
+                add(chain);
+            }
+        }
+        self.ctx.peers.set_peers(found);
+        self.ctx.signals.report_wanted.notify_one();
+    }
+
+    /// Passes the floor of `shard` to its replica, unless that has it. The child of a split that
+    /// `config` lacks gets its parent's floor instead, with its rows.
+    fn pass_floor(&mut self, shard: ShardId, config: &ClusterConfig) {
+        let held = self.shards.get(&shard).map(|of| of.replica.read().floor());
+        if held.is_some_and(|held| held.changed_at < config.floors.changed_at)
+            && config.chains.contains_key(&shard)
+        {
+            self.step(shard, Input::Floor(config.floors.of(shard)));
+        }
+    }
+}
+
+/// The driver's part of a merge: it passes on the masters' plans, and drops the replicas that have
+/// ended (rule J8).
+impl Driver {
+    /// Notifies each replica whether the masters want to merge it into its left neighbor (J1).
+    fn pass_merge_plans(&mut self, config: &ClusterConfig) {
+        for shard in Vec::from_iter(self.shards.keys().copied()) {
+            let plan = config.merges.get(&shard).cloned();
+            self.step(shard, MergeInput::Plan(plan).into());
+        }
+    }
+
+    /// Returns the share of the node's memory for each replica that has not ended.
+    fn memory_per_replica(&self) -> MemoryBudget {
+        let live = self
+            .shards
+            .values()
+            .filter(|shard| shard.replica.read().ownership().may_have_rows());
+        self.ctx.admission.per_replica(live.count())
+    }
+
+    /// Drops replicas of which the log has no entry left, unless a config has revived them since.
+    fn forget(&mut self, shards: &[ShardId]) {
+        for id in shards {
+            if self
+                .shards
+                .get(id)
+                .is_some_and(|shard| shard.replica.read().is_obsolete())
+            {
+                self.shards.remove(id);
+                self.ctx.topology.shards.write().remove(id);
+                self.ctx.corruption.forget(*id);
+                self.round.log.push(LogWork::Forget(*id));
+            }
+        }
+    }
+}
+
+/// Describes the wipe of the replica `id`, whose log has just `discarded` some unapplied records.
+fn describe_wipe<'a>(
+    shards: impl Iterator<Item = &'a Arc<Shard>>,
+    id: ShardId,
+    discarded: Vec<Group>,
+) -> Box<Wipe> {
+    let mut wipe = Box::new(Wipe {
+        unapplied: discarded,
+        ..Wipe::default()
+    });
+    for shard in shards {
+        let replica = shard.replica.read();
+        if shard.id == id {
+            wipe.range = replica.keys_to_wipe();
+            wipe.is_redundant = replica.is_deleted() && !replica.ownership().has_ended();
+            wipe.log_time = replica.log_time();
+        } else if replica.synced_chain().is_none() {
+            // P5: a parent that has missed a split still has records of the keys that it has ceded.
+            wipe.unapplied.extend(replica.unapplied_groups());
+        }
+    }
+    wipe
 }

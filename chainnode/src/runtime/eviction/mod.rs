@@ -3,7 +3,6 @@
 //! The replica reports how many bytes to free, and `crate::eviction` chooses the keys. A task deletes
 //! them as a client would, so it needs no rule of the protocol, and may stop at any time.
 
-mod deletions;
 mod evictor;
 pub(crate) mod members;
 mod sample;

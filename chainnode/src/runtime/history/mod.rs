@@ -4,7 +4,6 @@
 //! | module | purpose |
 //! |---|---|
 //! | `archive` | the copied records on disk |
-//! | `local` | all records on this node, in the archive and the log |
 //! | `service` | both ends of the service `History` |
 //! | `encoding` | the form of runs in messages and files |
 //! | `tasks`, `copy` | the tasks that search and copy |
@@ -12,7 +11,6 @@
 mod archive;
 mod copy;
 mod encoding;
-mod local;
 pub(crate) mod service;
 pub(crate) mod tasks;
 
@@ -27,7 +25,7 @@ use catena_proto::time::Mono;
 use catena_security::Security;
 use catena_shares::{FairBudget, Party};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, oneshot};
 
 pub(crate) use self::archive::Archive;
 use crate::history::{Holding, Interest, LogEnd, RecordId, Run, RunRead, Searches};
@@ -41,7 +39,8 @@ use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::disk_space::SpaceState;
-use crate::runtime::storage::log_thread::LogQueue;
+use crate::runtime::storage::log_thread::{HistoryRead, LogQueue, LogWork};
+use crate::runtime::storage::read_pool::Lane;
 use crate::runtime::storage::throttle::RepairThrottle;
 
 /// The reads of history that a node's watches run at once, which bounds their memory.
@@ -251,5 +250,79 @@ impl History {
             }
         }
         Err(failure)
+    }
+}
+
+fn unavailable(why: impl std::fmt::Display) -> ReadFailure {
+    ReadFailure::Unavailable(why.to_string())
+}
+
+/// The records on this node: those in the archive, and those in the log, even of deleted replicas.
+impl History {
+    async fn ask_log<T>(
+        &self,
+        work: impl FnOnce(oneshot::Sender<T>) -> HistoryRead,
+    ) -> Result<T, ReadFailure> {
+        let (response, received) = oneshot::channel();
+        self.ctx.log.push(vec![LogWork::History(work(response))]);
+        let received = tokio::select! {
+            received = received => received.ok(),
+            () = self.ctx.lifecycle.closed() => None,
+        };
+        received.ok_or_else(|| unavailable("the node is stopping"))
+    }
+
+    async fn local_holding(&self, shard: ShardId) -> Result<Holding, ReadFailure> {
+        Ok(self
+            .local_holdings(&[shard])
+            .await?
+            .pop()
+            .unwrap_or_default())
+    }
+
+    /// Returns the holding of each of `shards`, in their order.
+    async fn local_holdings(&self, shards: &[ShardId]) -> Result<Vec<Holding>, ReadFailure> {
+        // The ends come first, so that the runs include them.
+        let end_of = |shard: &ShardId| {
+            let local = self.ctx.topology.shard(*shard);
+            local.map(|local| local.replica.read().log_end(clock::now()))
+        };
+        let ends = Vec::from_iter(shards.iter().map(end_of));
+        let logged = self.ask_log(|response| HistoryRead::Runs(shards.to_vec(), response));
+        let logged = logged.await?;
+        let mut holdings = Vec::new();
+        for ((shard, runs), end) in shards.iter().zip(logged).zip(ends) {
+            if end.is_none() && !runs.is_empty() {
+                return Err(unavailable("the node is starting"));
+            }
+            let mut holding = self.archive.holding(*shard);
+            holding.runs.extend(runs);
+            holding.end = end.flatten().or(holding.end);
+            holdings.push(holding);
+        }
+        Ok(holdings)
+    }
+
+    async fn read_local(
+        self: &Arc<Self>,
+        shard: ShardId,
+        read: RunRead,
+    ) -> Result<Records, ReadFailure> {
+        if let Some((piece, age)) = self.archive.locate(clock::now(), shard, read) {
+            let (history, pool) = (Arc::clone(self), &self.ctx.storage.read_pool);
+            let found = pool.run_background(Lane::Repair, move || {
+                history.archive.read_piece(piece, read)
+            });
+            match found.await.map_err(unavailable)?.map_err(unavailable)? {
+                Some(records) => return Ok(Records { age, ..records }),
+                // A peer may have the piece intact.
+                None => self.searches.lock().repeat(clock::now(), shard),
+            }
+        }
+        let _permit = self.log_reads.acquire().await;
+        let found = self.ask_log(|response| HistoryRead::Records(shard, read, response));
+        let (groups, age) = found.await?.ok_or(ReadFailure::Lost)?;
+        let groups = read.select(&groups).ok_or(ReadFailure::Lost)?;
+        Ok(Records { groups, age })
     }
 }

@@ -3,7 +3,6 @@
 
 mod conversion;
 pub(crate) mod exchange;
-mod full_sizes;
 mod metrics;
 pub(crate) mod task;
 pub(crate) mod users;

@@ -1,15 +1,18 @@
 //! The task that surveys the replicas, reports to the collector, and passes the grants to the heads.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_daemon::atomic_file::replace;
+use catena_daemon::data_dir::read_if_exists;
 use catena_proto::config::{ClusterConfig, KeyRange};
 use tokio::sync::Notify;
 
+use super::QuotaState;
 use super::exchange::UsageExchange;
-use super::{QuotaState, full_sizes};
 use crate::engine::PrefixSizes;
 use crate::quota::messages::{Part, Report, Total};
 use crate::quota::{FullSize, HURRY_FACTOR, Ledger, Limit, Survey, report_every};
@@ -19,6 +22,7 @@ use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::state::work::{DriverInbox, Work};
 use crate::runtime::storage::Storage;
+use crate::runtime::storage::data_dir::DataDir;
 
 /// Time without any change after which a node reports less often, and the interval from then on.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
@@ -27,6 +31,7 @@ const IDLE_REPORT_EVERY: Duration = Duration::from_millis(500);
 const PROBE_EVERY: Duration = Duration::from_millis(200);
 /// The least time between two writes of the sizes from which margins count.
 const STORE_EVERY: Duration = Duration::from_secs(1);
+const NAME: &str = "quota-margins.json";
 
 pub(crate) struct QuotaTask {
     pub(crate) state: Arc<QuotaState>,
@@ -48,7 +53,7 @@ impl QuotaTask {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
         let storage = Arc::clone(&self.storage);
-        let reading = tokio::task::spawn_blocking(move || full_sizes::read(&storage.data_dir));
+        let reading = tokio::task::spawn_blocking(move || read_full_sizes(&storage.data_dir));
         let stored = reading.await.unwrap_or_default();
         *self.state.ledger.lock() = Ledger::with_full_sizes(stored.clone());
         let wanted = Wanted::default();
@@ -176,7 +181,7 @@ impl QuotaTask {
                 continue;
             }
             let storage = Arc::clone(&self.storage);
-            let write = move || full_sizes::write(&storage.data_dir, &sizes).map(|()| sizes);
+            let write = move || write_full_sizes(&storage.data_dir, &sizes).map(|()| sizes);
             // After a failure, the next report leads to another attempt.
             if let Ok(Ok(written)) = tokio::task::spawn_blocking(write).await {
                 stored = written;
@@ -237,4 +242,23 @@ fn survey(sizes: &dyn PrefixSizes, limit: &Limit, shard: &Shard) -> Option<Surve
         reading,
         part,
     })
+}
+
+// The file with the sizes from which the margins of full prefixes count. Without it, they would
+// count from the current size after each restart, and so grow without bound. Every function blocks.
+
+/// Returns the sizes by prefix. If the file is unusable, the other nodes still know them.
+pub(super) fn read_full_sizes(data_dir: &DataDir) -> BTreeMap<Bytes, FullSize> {
+    let json = read_if_exists(data_dir.root(), NAME).ok().flatten();
+    let sizes = json.and_then(|json| serde_json::from_slice::<Vec<_>>(&json).ok());
+    sizes.into_iter().flatten().collect()
+}
+
+pub(super) fn write_full_sizes(
+    data_dir: &DataDir,
+    sizes: &BTreeMap<Bytes, FullSize>,
+) -> io::Result<()> {
+    let json = serde_json::to_vec(&Vec::from_iter(sizes))?;
+    let write = || replace(data_dir.root(), NAME, &json);
+    data_dir.reserve().lend_to_file(write)
 }

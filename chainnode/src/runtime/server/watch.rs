@@ -12,7 +12,6 @@ mod logs;
 mod parts;
 mod relay;
 mod slots;
-mod wake;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

@@ -11,7 +11,6 @@ pub(crate) mod meter;
 pub(crate) mod misrouted;
 pub(crate) mod recency;
 pub(crate) mod replies;
-mod request_sample;
 pub(crate) mod routes;
 pub(crate) mod settings;
 pub(crate) mod signals;

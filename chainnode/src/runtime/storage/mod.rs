@@ -7,7 +7,6 @@ pub(crate) mod append_tails;
 pub(crate) mod apply_thread;
 pub(crate) mod backlog;
 pub(crate) mod corruption;
-mod cpu_bound;
 pub(crate) mod damaged_ranges;
 pub mod data_dir;
 pub(crate) mod disk_space;

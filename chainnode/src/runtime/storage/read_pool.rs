@@ -11,13 +11,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_platform::thread::{ThreadStats, thread_cpu_time};
 use catena_proto::time::Mono;
 use catena_shares::{FairQueue, Ledger, Party};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::cpu_bound::ThreadSample;
 use crate::runtime::base::clock;
 
 /// Jobs that may wait in one queue: a few for each of a thousand busy connections.
@@ -32,6 +32,8 @@ const ADD_THREAD_AFTER: Duration = Duration::from_millis(4);
 /// Time for which a lane of scans gets no more threads after one was found to need only the CPU.
 /// They would read no faster, and take the cores from small requests and replication.
 const CPU_BOUND_FOR: Duration = Duration::from_millis(250);
+/// The shortest sample. It spans many reads, and several of the scheduler's time slices.
+const LENGTH_MIN: Duration = Duration::from_millis(20);
 
 /// The client for which a job runs, and the number of rows that the job may read.
 pub(crate) type Demand = (Party, usize);
@@ -309,6 +311,36 @@ fn drain(queue_lock: &Mutex<Queue>, lane: Lane) {
         }
         // The panic hook has logged a panic, and the caller gets `Aborted`.
         drop(catch_unwind(AssertUnwindSafe(job)));
+    }
+}
+
+// Detects whether the CPU or the disk limits a busy thread. More threads help only with the disk.
+
+/// The start of a period in which the calling thread has work all the time.
+pub(super) struct ThreadSample {
+    began: Mono,
+    runnable: Option<Duration>,
+}
+
+impl ThreadSample {
+    pub(super) fn begin() -> Self {
+        let cpu_wait = ThreadStats::current().and_then(|stats| stats.cpu_wait());
+        let runnable = cpu_wait.map(|wait| wait + thread_cpu_time());
+        Self {
+            began: clock::now(),
+            runnable,
+        }
+    }
+
+    /// Returns whether the thread has used or awaited a core for most of the period, and begins the
+    /// next one. Returns `None` if it is too early, or if the kernel has no statistics.
+    pub(super) fn is_cpu_bound(&mut self) -> Option<bool> {
+        let length = clock::now().since(self.began);
+        if length < LENGTH_MIN {
+            return None;
+        }
+        let before = std::mem::replace(self, Self::begin());
+        Some(self.runnable?.saturating_sub(before.runnable?) > length * 3 / 4)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::wire;
 
-use super::gather::addresses_in;
+use super::addresses_in;
 use super::silence::are_given_up;
 use super::view::Responses;
 use super::*;

@@ -3,7 +3,6 @@
 //! The summary is a pure function of a [`ClusterView`](super::ClusterView). It prefers the leader's
 //! view, and falls back to each node's own report while the masters have no leader.
 
-mod backup;
 mod chain;
 mod floor;
 mod summarize;

@@ -19,8 +19,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::shard_plan::Source;
 use super::sort::{Change, Sorted, Sorter, Window};
-use super::sources::Source;
 use super::{Backup, ShardPlan};
 use crate::names::SegmentName;
 use crate::store::{BackupError, Listed};

@@ -4,7 +4,6 @@
 //! objects are streamed, and the log is sorted in temporary files. Every request is retried; see
 //! [`BackupStore::for_reading`].
 
-mod configs;
 mod cut;
 mod ends;
 mod family;
@@ -18,7 +17,6 @@ mod plan;
 mod rights;
 mod shard_plan;
 mod sort;
-mod sources;
 mod summary;
 mod timestamps;
 mod transactions;
@@ -28,7 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::ids::{ClusterId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::wire::RecordedOperation;
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -38,10 +36,10 @@ pub use self::shard_plan::ShardPlan;
 pub use self::summary::{CopySummary, ShardSummary, Summary};
 use crate::Metadata;
 use crate::catalog::Catalog;
-use crate::names::{CHECKPOINTS, ConfigName, CopyName, checkpoint_path};
+use crate::names::{CHECKPOINTS, ConfigName, CopyName, Position, checkpoint_path};
 use crate::objects::{Checkpoint, ClockJump};
 use crate::store::{BackupError, BackupStore, ClusterStore};
-use crate::timeline::Step;
+use crate::timeline::{Reading, Step, Timeline};
 
 /// The shards whose data is read at once. Each holds a few objects in memory.
 pub const SHARDS_AT_ONCE: usize = 4;
@@ -239,4 +237,80 @@ fn unless_unavailable<T>(result: Result<T, BackupError>) -> Result<ObjectRead<T>
 fn dedup(problems: &mut Vec<BackupError>) {
     let mut seen = std::collections::BTreeSet::new();
     problems.retain(|problem| seen.insert(problem.to_string()));
+}
+
+/// The config objects form a log, with their numbers as positions.
+const fn position(number: u64) -> Position {
+    (Epoch::ZERO, Seq::new(number))
+}
+
+/// Finds the config object that was current at a time.
+impl Backup {
+    /// Returns the timeline of the config objects that `node` has written.
+    fn config_timeline(&self, node: NodeId) -> Timeline {
+        let own = self.configs.iter().filter(|name| name.node == node);
+        let objects = own.clone().map(|name| Reading {
+            position: position(name.number),
+            at_ms: name.written_ms,
+        });
+        let checkpoint = self.checkpoints.get(&node).into_iter().flatten();
+        let entries = checkpoint.flat_map(|checkpoint| &checkpoint.shards);
+        // The entry of a shard that the node has handed over lacks the later jumps.
+        let entry = entries.max_by_key(|entry| {
+            let reached = entry.jumps.last().map(|jump| jump.after.config);
+            (reached, entry.jumps.len(), entry.complete_ms)
+        });
+        let jumps = entry.iter().flat_map(|entry| &entry.jumps);
+        let jumps = jumps.map(|jump| {
+            let mut step = Step::of(jump, |reading| position(reading.config));
+            if !jump.is_certain() {
+                // A new writer does not know the config object of its predecessor's last round.
+                let mut earlier = own.clone().filter(|name| name.number <= jump.before.config);
+                let last = earlier.rfind(|name| name.written_ms <= jump.before.wall_ms);
+                step.before.position = position(last.map_or(0, |name| name.number));
+            }
+            step
+        });
+        // An entry's time is no reading of this log: it may precede the last config object.
+        Timeline::new(u64::MAX, objects.collect(), jumps.collect(), None)
+    }
+
+    /// Returns the earliest time that has settings and users.
+    fn configured_from_ms(&self) -> u64 {
+        self.configs.first().map_or(0, |first| {
+            let era = self.config_timeline(first.node).era_of(None);
+            era.date(position(first.number), first.written_ms)
+        })
+    }
+
+    async fn metadata_at(
+        &self,
+        to_ms: u64,
+        problems: &mut Vec<BackupError>,
+    ) -> Result<Metadata, BackupError> {
+        let mut eras = BTreeMap::new();
+        let is_written = |name: &ConfigName| {
+            let find = || self.config_timeline(name.node).era_of(Some(to_ms));
+            let era = eras.entry(name.node).or_insert_with(find);
+            era.date(position(name.number), name.written_ms) <= to_ms.min(era.to_ms)
+        };
+        let current = self.configs.iter().rposition(is_written);
+        let (earlier, later) = self.configs.split_at(current.map_or(0, |at| at + 1));
+        if let Some(next) = later.first() {
+            match self.config(*next).await? {
+                Ok((_, Some(previous)))
+                    if Some(&previous) > earlier.last() && previous.written_ms <= to_ms =>
+                {
+                    problems.push(self.store.missing(&previous.path()));
+                }
+                _ if earlier.is_empty() => {
+                    let why = "the backup has no settings or users from before that time";
+                    problems.push(BackupError::NotCovered(why.into()));
+                }
+                _ => {}
+            }
+        }
+        let closest_first = earlier.iter().rev().chain(later).copied();
+        self.first_intact(closest_first, problems).await
+    }
 }

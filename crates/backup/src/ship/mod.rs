@@ -7,19 +7,17 @@
 //!
 //! | Loop | Modules |
 //! |---|---|
-//! | Upload the logs, then the checkpoint | `round`, `config`, `log`, `idle`, `splits`, `merges` |
+//! | Upload the logs, then the checkpoint | `round`, `log`, `idle`, `splits`, `merges` |
 //! | Take full copies, and delete what has expired | `copy`, `ended` |
-//! | Fill gaps for other nodes, and look for lost objects | `standby`, `audit`, `local_state` |
+//! | Fill gaps for other nodes, and look for lost objects | `standby`, `audit` |
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timers")]
 
 mod audit;
 mod clock;
-mod config;
 mod copy;
 mod ended;
 mod idle;
-mod local_state;
 mod log;
 mod merges;
 mod progress;
@@ -34,26 +32,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_proto::access::AccessVersion;
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::wire::RecordedOperation;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::audit::AuditSchedule;
 use self::clock::Now;
-use self::config::StoredConfig;
 use self::progress::Progress;
 pub use self::source::{LogReadError, OpenRecords, ReplicaState, RowPage, Source};
 use self::standby::Standby;
 use self::status::Loss;
 pub use self::status::Stale;
+use crate::Metadata;
 use crate::catalog::Expiry;
 use crate::names::{ConfigName, checkpoint_path};
 use crate::objects::{
-    Checkpoint, ClockJump, FORMAT, LocalState, RetentionClock, ShardCheckpoint, Split,
+    self, Checkpoint, ClockJump, FORMAT, LocalState, RetentionClock, ShardCheckpoint, Split,
 };
 use crate::read::Backup;
 use crate::store::{BackupError, BackupStore, ClusterStore, MountGuard};
@@ -68,6 +68,14 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 const RECONFIGURED_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after a takeover for which [`TAKEOVER_INTERVAL`] applies, and no age raises the alarm.
 const TAKEOVER_MS: u64 = 10_000;
+/// The name that the file's checksum covers.
+const NAME: &str = "local";
+/// The progress after which the file is replaced. After a restart without the store, the age is up
+/// to this much too high.
+const SAVE_EVERY_MS: u64 = 10_000;
+/// The progress of the retention's clock after which the file is replaced. A reboot delays expiry by
+/// at least the part that was not saved.
+const SAVE_CLOCK_EVERY_MS: u64 = 600_000;
 
 /// The schedule and limits of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,7 +195,7 @@ impl Shipper {
         source: Arc<dyn Source>,
         options: Options,
     ) -> Self {
-        let local = local_state::load(&*source, store);
+        let local = load_local_state(&*source, store);
         let mount = Arc::new(MountGuard::new(cluster, local.mount_point.clone()));
         Self {
             node,
@@ -413,4 +421,172 @@ impl Shipper {
 
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The newest config object that a node has written or read.
+#[derive(Debug)]
+struct StoredConfig {
+    name: ConfigName,
+    metadata: Metadata,
+    /// The node's own versions when it last compared them.
+    compared: (ConfigPosition, AccessVersion),
+}
+
+/// Uploads the cluster's shards, settings and users whenever they change.
+impl Shipper {
+    /// Uploads the node's metadata unless the store has the same or newer.
+    ///
+    /// Nothing else is uploaded until this has succeeded once, because it also checks that the
+    /// backup in the store is this cluster's.
+    async fn ship_config(&self) -> Result<ConfigName, BackupError> {
+        let mut known = self.config.lock().await;
+        let written_ms = self.source.wall_ms();
+        let ours = self.source.metadata();
+        let compared = (ours.config.position, ours.access.version);
+        if let Some(known) = known.as_mut()
+            && (known.compared == compared || known.metadata.is_equivalent(&ours))
+        {
+            known.compared = compared;
+            return Ok(known.name);
+        }
+        let named = self.state.lock().config_named;
+        let names = self.store.list_configs().await?;
+        let stored = self.newest_intact(&names).await?;
+        if let Some((_, theirs)) = &stored
+            && known.is_none()
+            && !theirs.shares_a_disk_with(ours.config.nodes.values())
+        {
+            return Err(BackupError::Local(format!(
+                "the store holds the backup of an earlier cluster with the id {}, which is left \
+                 untouched; set backup_store to another directory or prefix",
+                self.store.cluster
+            )));
+        }
+        let metadata = stored
+            .as_ref()
+            .map_or(ours.clone(), |(_, theirs)| theirs.newest(&ours));
+        // An object that follows a lost one must sort after it, and names it as its predecessor.
+        let newest = names.last().copied().max(named);
+        let name = match stored {
+            Some((name, theirs)) if Some(name) == newest && theirs.is_equivalent(&metadata) => name,
+            _ => {
+                let name = ConfigName {
+                    number: newest.map_or(1, |newest| newest.number.saturating_add(1)),
+                    written_ms,
+                    node: self.node,
+                };
+                let payload = metadata.to_object(newest).encode_to_vec();
+                self.put_as(&name.path(), metadata.format(), payload)
+                    .await?;
+                if let Err(why) = self.prune_configs(&names).await {
+                    tracing::warn!(%why, "cannot delete the backup's expired config objects");
+                }
+                name
+            }
+        };
+        self.state.lock().config_named = Some(name);
+        *known = Some(StoredConfig {
+            name,
+            metadata,
+            compared,
+        });
+        Ok(name)
+    }
+
+    async fn prune_configs(&self, names: &[ConfigName]) -> Result<(), BackupError> {
+        let times = || names.iter().map(|name| name.written_ms);
+        if self.expiry().count(times()) == 0 {
+            return Ok(());
+        }
+        let expired = &names[..self.confirmed_expiry().await?.count(times())];
+        self.store
+            .delete(expired.iter().map(ConfigName::path).collect())
+            .await
+    }
+
+    async fn newest_intact(
+        &self,
+        names: &[ConfigName],
+    ) -> Result<Option<(ConfigName, Metadata)>, BackupError> {
+        for name in names.iter().rev() {
+            match Metadata::read(&self.store, *name).await {
+                Ok((metadata, _)) => return Ok(Some((*name, metadata))),
+                Err(why) if why.object().is_some() => {
+                    tracing::warn!(%why, "skipping a backup object")
+                }
+                Err(why) => return Err(why),
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the saved state, or a new one if there is none for this store.
+fn load_local_state(source: &dyn Source, store: &BackupStore) -> LocalState {
+    let saved = source.saved_state().and_then(|bytes| {
+        let opened = objects::open::<LocalState>(NAME, &bytes.into());
+        opened
+            .inspect_err(|why| {
+                tracing::warn!(
+                    why = why.to_string(),
+                    "ignoring the backup's corrupt state file"
+                )
+            })
+            .ok()
+    });
+    let saved = saved.filter(|saved| saved.store == store.address());
+    saved.unwrap_or_else(|| LocalState {
+        store: store.address().to_owned(),
+        since_ms: source.wall_ms(),
+        ..LocalState::default()
+    })
+}
+
+/// The file in which a node remembers its backup across a restart: its age, and that the store has
+/// been used. The store itself may be unreachable then.
+impl Shipper {
+    /// Updates the state, and saves it if more than a little has changed.
+    async fn save_local_state(&self) {
+        // Also in a node that is no tail now.
+        self.retention_start();
+        let local = {
+            let state = &mut *self.state.lock();
+            let others = state.newest.iter();
+            let others = others.filter(|(shard, _)| {
+                let has_ended = state
+                    .standby
+                    .get(shard)
+                    .is_some_and(|standby| standby.has_ended);
+                !state.duties.contains_key(shard) && !has_ended
+            });
+            let others = others.map(|(_, (_, entry))| entry.restorable_until_ms());
+            let own = state.duties.values().map(|duty| duty.restorable_ms);
+            let oldest = own.chain(others).min();
+            state.local.restorable_ms = oldest.unwrap_or(state.local.restorable_ms);
+            state.local.mount_point = self.mount.mount_point();
+            let (saved, mut compared) = (&state.local_saved, state.local.clone());
+            let recent = saved.restorable_ms..saved.restorable_ms.saturating_add(SAVE_EVERY_MS);
+            if recent.contains(&compared.restorable_ms) {
+                compared.restorable_ms = saved.restorable_ms;
+            }
+            if let Some((old, new)) = saved.clock.zip(compared.clock)
+                && new
+                    .next_ms
+                    .checked_sub(old.next_ms)
+                    .is_some_and(|ms| ms < SAVE_CLOCK_EVERY_MS)
+            {
+                compared.clock = saved.clock;
+            }
+            if compared == *saved {
+                return;
+            }
+            state.local.clone()
+        };
+        let bytes = objects::seal(NAME, objects::FORMAT, &local.encode_to_vec());
+        match self.source.save_state(bytes.into()).await {
+            Ok(()) => self.state.lock().local_saved = local,
+            // A full or failing disk has an alarm of its own.
+            Err(why) => tracing::debug!(%why, "cannot save the backup's state file"),
+        }
+    }
 }

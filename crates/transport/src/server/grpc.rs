@@ -18,14 +18,14 @@ use http_body::Frame;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::codegen::http;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
 use tonic::transport::server::Connected;
 use tonic::{Code, Status};
 
 use crate::accept::connection::{Connection, ConnectionInfo};
 use crate::server::http2::{Http2Settings, Responding, serve_connection};
 use crate::server::revocation::Revocation;
-use crate::server::routes::{Routes, fail};
 use crate::server::wrong_port::{ETCD_PATH_PREFIX, NOT_ETCD, REDIS_OPENING, refuse_redis};
 
 /// The difference between the timers of one deadline, which are rounded at each hop.
@@ -266,6 +266,40 @@ impl http_body::Body for RevocableBody {
     fn is_end_stream(&self) -> bool {
         self.body.as_ref().is_none_or(Body::is_end_stream)
     }
+}
+
+type Handler = Box<dyn Fn(http::Request<Body>) -> Responding + Send + Sync>;
+
+/// A list of services. Like those that tonic generates, they must always be ready.
+#[derive(Default)]
+pub struct Routes(Vec<(&'static str, Handler)>);
+
+impl Routes {
+    /// Adds a service.
+    #[must_use]
+    pub fn add_service<S>(mut self, service: S) -> Self
+    where
+        S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
+        S: NamedService + Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+    {
+        let handler = move |request| service.clone().call(request).boxed();
+        self.0.push((S::NAME, Box::new(handler)));
+        self
+    }
+
+    pub(crate) fn call(&self, request: http::Request<Body>) -> Responding {
+        let name = request.uri().path().split('/').nth(1);
+        match self.0.iter().find(|(known, _)| Some(*known) == name) {
+            Some((_, handler)) => handler(request),
+            None => fail(Status::unimplemented("")),
+        }
+    }
+}
+
+/// Returns the response of a call that fails at once.
+pub(crate) fn fail(status: Status) -> Responding {
+    std::future::ready(Ok(status.into_http())).boxed()
 }
 
 #[cfg(test)]

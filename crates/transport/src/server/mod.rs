@@ -10,5 +10,4 @@ pub(crate) mod local_pipe;
 pub(crate) mod pipe;
 pub(crate) mod resp;
 pub(crate) mod revocation;
-pub(crate) mod routes;
 pub(crate) mod wrong_port;

@@ -155,3 +155,32 @@ proptest! {
         prop_assert_eq!(index.totals().records, index.totals().live_keys + kept.count());
     }
 }
+
+#[test]
+fn a_row_is_trusted_only_if_the_index_can_rule_out_a_tombstone() {
+    let written = |key: &[u8], modified, ended, position| {
+        let record = Record {
+            modified,
+            ended,
+            position,
+            ..Record::default()
+        };
+        (Key::from(key), record)
+    };
+    let mut index = empty();
+    let puts = vec![written(b"a", 2, LIVE, 0), written(b"b", 2, LIVE, 1)];
+    feed(&mut index, &(2, puts));
+    // The index has not seen the revision 5, which may have deleted either key.
+    assert!(!index.has_survived(b"a", 2, 5) && !index.has_survived(b"b", 2, 5));
+    assert!(index.has_survived(b"c", 5, 5));
+
+    feed(&mut index, &(5, vec![written(b"b", 2, 5, 1)]));
+    index.mark_unmoved(b"b", 2);
+    assert!(index.has_survived(b"a", 2, 5) && !index.has_survived(b"b", 2, 5));
+    assert_eq!(index.unmoved_of(b"a"), None);
+    assert_eq!(index.unmoved_of(b"b"), Some(written(b"b", 2, 5, 1)));
+    // The row may have been read before the purge.
+    index.forget(b"b", 2);
+    assert!(!index.has_survived(b"b", 2, 5));
+    assert_eq!(index.unmoved_count(), 0);
+}

@@ -5,44 +5,39 @@
 mod changes;
 mod footprint;
 mod gate;
-mod lead;
 mod margin;
-mod moves;
-mod pin;
 mod read;
-mod recent;
 mod state;
 mod writers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_client::{Batch, BatchOutcome, Claim, Client, Seq};
+use bytes::Bytes;
+use catena_client::{Batch, BatchOutcome, Claim, Client, Expect, Seq};
 use catena_proto::ids::Epoch;
-use catena_shares::FairBudget;
+use catena_shares::{FairBudget, Party};
+use futures::{StreamExt, TryStreamExt};
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::changes::written_at;
 pub(crate) use self::changes::{Changes, Commit, Disk};
 pub(crate) use self::footprint::Footprint;
-use self::lead::Lead;
 pub(crate) use self::margin::write_own_rows;
-pub(crate) use self::moves::{Vacate, first_batch};
-pub(crate) use self::pin::Pin;
 pub(crate) use self::read::{Entry, READS_PER_CALL, foreign_row};
-use self::recent::Recent;
 pub use self::state::mark_raised;
 pub(crate) use self::state::{StateRow, namespaces_in, reset};
 use self::writers::Writers;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
-use crate::index::{FIRST_REVISION, Index};
-use crate::limits::{FEED_SILENCE_MAX, WAIT_TIMEOUT};
+use crate::index::{FIRST_REVISION, Index, Key, Record};
+use crate::limits::{FEED_SILENCE_MAX, PIN_TTL, PIN_WAIT, WAIT_TIMEOUT};
 use crate::namespace::Namespace;
-use crate::rows::{Rows, decode_revision};
+use crate::rows::{Name, Rows, decode_revision, encode_moved, scan_of};
 use crate::wire::ResponseHeader;
 
 /// Maximum reads of values in flight, which leaves room in the SDK's queues for other requests.
@@ -51,6 +46,13 @@ const VALUE_READS_MAX: usize = 2048;
 const SELECTIONS_MAX: usize = 256;
 /// Interval at which a batch that is no revision is looked for in the index.
 const INDEX_POLL: Duration = Duration::from_millis(3);
+/// The lead is between one and two steps. It is far less than a node's log retains.
+const STEP_BYTES: usize = 16 << 20;
+/// The memory of an entry beside its key and value.
+const ENTRY_BYTES: usize = 128;
+/// Maximum rows and bytes that one batch moves or purges. The head reads each row that it deletes.
+const BATCH_ROWS_MAX: usize = 1000;
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// One load of a namespace.
 #[derive(Debug)]
@@ -317,5 +319,258 @@ impl Store {
     fn has_same_history(&self) -> bool {
         let location = self.client.locate(&self.rows().revision);
         location.is_none_or(|location| location.recovered == self.recovered)
+    }
+}
+
+// The lead of a listener's writes over its feed. A write of single keys needs no index, so a bulk
+// load could outrun the feed until reads time out and the log no longer reaches back to it.
+
+/// Marks a revision after each step of written bytes.
+#[derive(Debug, Default)]
+struct Lead {
+    /// The bytes since `latest`.
+    bytes: usize,
+    latest: i64,
+    previous: i64,
+}
+
+impl Lead {
+    /// Returns the revision that the index must reach before the next write.
+    const fn required_revision(&self) -> i64 {
+        self.previous
+    }
+
+    const fn record(&mut self, revision: i64, bytes: usize) {
+        self.bytes += bytes;
+        if self.bytes >= STEP_BYTES {
+            self.bytes = 0;
+            self.previous = std::mem::replace(&mut self.latest, revision);
+        }
+    }
+}
+
+// The values that the feed or a watch has read last. Nodes cache all others.
+
+/// A first-in, first-out cache of values, which never change.
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    /// Each key followed by its value, by revision and position.
+    entries: BTreeMap<(i64, u16), Bytes>,
+    order: VecDeque<(i64, u16)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Recent {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn get(&self, key: &[u8], record: &Record) -> Option<Bytes> {
+        let entry = self.entries.get(&(record.modified, record.position))?;
+        // Rows that were imported in one batch can share both numbers.
+        let is_same = entry.len() == key.len() + record.value_bytes as usize;
+        (is_same && entry.starts_with(key)).then(|| entry.slice(key.len()..))
+    }
+
+    /// Adds a copy, because `value` may keep a larger buffer alive.
+    pub(crate) fn insert(&mut self, key: &[u8], record: &Record, value: &[u8]) {
+        let id = (record.modified, record.position);
+        if self.entries.contains_key(&id) {
+            return;
+        }
+        self.bytes += ENTRY_BYTES + key.len() + value.len();
+        self.entries.insert(id, [key, value].concat().into());
+        self.order.push_back(id);
+        while self.bytes > self.bytes_max
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.bytes -= ENTRY_BYTES + self.entries.remove(&oldest).map_or(0, |entry| entry.len());
+        }
+    }
+}
+
+/// A row that keeps every listener from purging what a read needs. Dropping it deletes the row.
+#[derive(Debug)]
+pub(crate) struct Pin {
+    client: Client,
+    /// `None` if the read has no pin.
+    row: Option<Bytes>,
+    written_at: Instant,
+}
+
+/// Pins, which keep the old values of a response that is sent page by page (K19).
+///
+/// A read must work while the shard takes no writes, so no failure here is an error. The read then
+/// goes on without a pin, and fails only if a purge overtakes it.
+impl Store {
+    /// Keeps the state and the events of `revision`, except from a purge that has already begun.
+    pub(crate) async fn pin(&self, revision: i64) -> Pin {
+        // An older listener would purge in spite of a pin. Without a feed, the put would probably
+        // only delay the read.
+        let may_write = self.namespace.has_rows_of_0_5() && self.is_fed();
+        let nonce = getrandom::u64().unwrap_or_default();
+        let mut pin = Pin {
+            client: self.client.clone(),
+            row: may_write.then(|| self.rows().pin(revision, nonce)),
+            written_at: Instant::now(),
+        };
+        pin.write().await;
+        pin
+    }
+
+    /// Returns the oldest revision that any listener has pinned.
+    pub(crate) async fn oldest_pin(&self) -> Result<Option<i64>> {
+        // The names of pins begin with their revision, so the first is the oldest.
+        let first = scan_of(self.rows().all_pins()).keys_only().limited(1);
+        let first = self.client.scan(first).next().await?;
+        Ok(first.and_then(|row| match self.rows().parse(&row.key) {
+            Name::Pin(revision) => Some(revision),
+            _ => None,
+        }))
+    }
+}
+
+impl Pin {
+    /// Renews the pin if that is due. A response that is not read stops calling this.
+    pub(crate) async fn renew(&mut self) {
+        if self.written_at.elapsed() > PIN_TTL / 4 {
+            self.write().await;
+        }
+    }
+
+    async fn write(&mut self) {
+        self.written_at = Instant::now();
+        if let Some(row) = &self.row {
+            let writing = self.client.put_with_ttl(row.clone(), Bytes::new(), PIN_TTL);
+            let _ = timeout(PIN_WAIT, Box::pin(writing)).await;
+        }
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        if let (Some(row), Ok(runtime)) = (self.row.take(), tokio::runtime::Handle::try_current()) {
+            let client = self.client.clone();
+            // After a failure, the row expires.
+            runtime.spawn(async move { drop(client.delete(row).await) });
+        }
+    }
+}
+
+/// The fate of a value that leaves its key's row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Vacate {
+    Move,
+    /// The value is compacted. The batch only deletes, so a full disk accepts it.
+    Purge,
+}
+
+impl Vacate {
+    /// Adds the step for one value to a batch, with one condition. `found` is the row of its key.
+    pub(crate) fn add_to(
+        self,
+        batch: Batch,
+        rows: &Rows,
+        key: &[u8],
+        record: &Record,
+        found: Option<(Record, Bytes)>,
+    ) -> Batch {
+        let tombstone = rows.replaced(record.modified, key);
+        let Some((_, value)) = found.filter(|(found, _)| found.modified == record.modified) else {
+            // Either the value has been moved, and this fails, or an import has overwritten it.
+            let unchanged = Expect::Version(version_of(record.ended));
+            return batch.expect(tombstone.clone(), unchanged).delete(tombstone);
+        };
+        let row = rows.key(key);
+        // Another listener may have moved the value, and a client may have put the key again.
+        let unchanged = Expect::Version(version_of(record.modified));
+        let batch = batch.expect(row.clone(), unchanged).delete(row);
+        match self {
+            Self::Move => batch.put(tombstone, encode_moved(record, value)),
+            Self::Purge => batch.delete(tombstone),
+        }
+    }
+}
+
+/// Returns the first values, as many as one batch moves or purges.
+pub(crate) fn first_batch(values: impl Iterator<Item = (Key, Record)>) -> Vec<(Key, Record)> {
+    let mut bytes = 0;
+    let fits = |(key, record): &(Key, Record)| {
+        // The check precedes the addition, so that even the largest value gets into a batch.
+        let has_room = bytes < BATCH_BYTES_MAX;
+        bytes += bytes_of(key, record);
+        has_room
+    };
+    values.take(BATCH_ROWS_MAX).take_while(fits).collect()
+}
+
+const fn bytes_of(key: &[u8], record: &Record) -> usize {
+    3 * key.len() + record.value_bytes as usize
+}
+
+/// The second step of a large deletion: each value leaves its key's row, and replaces its
+/// tombstone (K18). No client can see this step, so any listener may take it, at any time.
+impl Store {
+    /// Deletes the row `k/`, unless a revision after `deferred` has written tombstones (K22). The
+    /// index must have had that version of the row `deferred`, and no unmoved value.
+    pub(crate) async fn clear_pending(&self, deferred: Option<i64>) -> Result<()> {
+        let rows = self.rows();
+        if self.client.get(rows.pending.clone()).await?.is_some() {
+            let batch = Batch::new().expect(rows.deferred.clone(), written_at(deferred));
+            self.execute(batch.delete(rows.pending.clone())).await?;
+        }
+        Ok(())
+    }
+
+    /// Frees the rows of unmoved values, which come from [`first_batch`]. Returns once the index
+    /// has fewer of them, with false if that is the work of somebody else.
+    pub(crate) async fn vacate(&self, unmoved: &[(Key, Record)], fate: Vacate) -> Result<bool> {
+        let mut charge = self.namespace.writes.charge(Party::NODE);
+        let bytes = unmoved.iter().map(|(key, record)| bytes_of(key, record));
+        charge.add(bytes.sum()).await?;
+        let read = |at: usize| async move {
+            let key = Bytes::copy_from_slice(&unmoved[at].0);
+            self.latest(&key).await
+        };
+        let reads = futures::stream::iter(0..unmoved.len()).map(read);
+        let found: Vec<_> = reads.buffered(READS_PER_CALL).try_collect().await?;
+        let mut batch = Batch::new();
+        for ((key, record), entry) in unmoved.iter().zip(found) {
+            let found = entry.map(|entry| (entry.record, entry.value));
+            batch = fate.add_to(batch, self.rows(), key, record, found);
+        }
+        // Each value has exactly one condition, so the failed one names a value that is gone.
+        let (gone, is_own) = match self.execute(batch).await? {
+            Outcome::Written(_) => (0, true),
+            Outcome::Conflict(condition) => (condition, false),
+        };
+        drop(charge);
+        let (key, record) = &unmoved[gone];
+        // The caller picks its next values from the index, and would otherwise pick these again.
+        self.wait_until(|index| !index.is_unmoved(key, record.modified))
+            .await?;
+        Ok(is_own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_lead_by_one_to_two_steps() {
+        let mut lead = Lead::default();
+        for revision in 1..100 {
+            lead.record(revision, STEP_BYTES / 4);
+            let ahead = revision - lead.required_revision();
+            assert!(
+                (revision.min(4)..8).contains(&ahead),
+                "{ahead} at {revision}"
+            );
+        }
     }
 }

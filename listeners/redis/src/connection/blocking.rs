@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Connection;
-use super::close::dropped;
+use super::dropped;
 use crate::Denied;
 use crate::collection::{Kind, wrong_type};
 use crate::commands::numbers::integer;

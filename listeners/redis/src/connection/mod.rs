@@ -4,14 +4,11 @@
 //! or shows the connection's state first waits for those before it.
 
 mod blocking;
-mod close;
 mod config;
 mod grants;
 mod local;
 mod multi;
-mod patient;
 mod pushes;
-mod rates;
 mod scripts;
 mod sentinel;
 mod sentinel_events;
@@ -27,29 +24,33 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use self::blocking::RETRY_DELAY;
 use self::grants::Grants;
 use self::multi::Multi;
-use self::rates::Uncounted;
 use self::scripts::RecentScript;
 use self::session::Session;
 use self::tracking::is_caching;
 pub use self::wire::Socket;
 use self::wire::{Received, Wire};
-use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
+use crate::commands::{self, Call, Cancellation, Control, Handler, Local, Outcome, Spec};
 use crate::feed::Mailbox;
 use crate::info::{Listener, Tally};
 use crate::keyspace::Database;
 use crate::limits::{
-    GROUP_BYTES_MAX, GROUP_OPS_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT,
+    GROUP_BYTES_MAX, GROUP_OPS_MAX, INPUT_WAIT_TIMEOUT, LONG_RETRY_TIMEOUT, MEMORY_EXEMPT_BYTES,
+    RETRY_TIMEOUT,
 };
 use crate::node::Phase;
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 use crate::request::{Limits, Parser, ProtocolError};
 use crate::store::{Executor, Meter, Pipeline, Resources};
 use crate::transaction::Unit;
 use crate::{Access, Denied};
+
+/// The most commands of a handshake. It covers a login, a name, a library, a database and a check.
+const HANDSHAKE_COMMANDS_MAX: u8 = 8;
 
 struct Connection {
     wire: Wire,
@@ -475,5 +476,172 @@ impl Connection {
             }
             has_waited = !self.pending.is_empty();
         }
+    }
+}
+
+/// Returns the error that ends a connection whose input has ended while its commands waited. They
+/// get no reply, so that a client that is still there sends them to another node.
+fn dropped() -> io::Error {
+    io::ErrorKind::UnexpectedEof.into()
+}
+
+/// The end of a connection.
+impl Connection {
+    /// Closes the socket after the connection `ran`.
+    async fn close(self, ran: io::Result<()>, from: SocketAddr) {
+        if ran.is_err() {
+            self.invalidate_redirected();
+        }
+        // Closing the socket may take long, and the subscriptions must not count meanwhile.
+        self.mailbox.close("the connection has ended");
+        drop(self.session);
+        let ended = match ran {
+            Err(why) if why.kind() != dropped().kind() => Err(why),
+            _ => self.wire.close().await,
+        };
+        match ended {
+            Err(why)
+                if matches!(
+                    why.kind(),
+                    io::ErrorKind::TimedOut | io::ErrorKind::ConnectionAborted
+                ) =>
+            {
+                tracing::info!(%from, %why, "closed the connection of a Redis client");
+            }
+            Err(why) => tracing::debug!(%from, %why, "a Redis client's connection broke"),
+            Ok(()) => {}
+        }
+    }
+}
+
+/// Repeatable writes, which are retried for as long as a blocking pop.
+///
+/// A client may give up meanwhile and send its command again, which is why other writes have a
+/// shorter limit. No further attempt begins once the connection has closed, or another command waits
+/// behind the write.
+impl Connection {
+    /// Runs `unit`, while no other one is pending, and returns its reply.
+    async fn run_patiently(&mut self, unit: Unit) -> Reply {
+        let executor = match &self.executor {
+            Ok(executor) => executor,
+            Err(why) => return why.clone().into(),
+        };
+        let cancellation = Arc::<Cancellation>::default();
+        let running = async {
+            loop {
+                let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
+                let reply = executor.run(&mut units, &mut self.pipeline).await.remove(0);
+                // Only these errors prove that the attempt has had no effect, and may pass soon.
+                let Reply::Error(_, ErrorKind::Unavailable | ErrorKind::NodeBusy) = reply else {
+                    return reply;
+                };
+                sleep(RETRY_DELAY).await;
+                if cancellation.is_abandoned() {
+                    return reply;
+                }
+            }
+        };
+        let input_or_end = async {
+            while let Ok(Received::Nothing) = self.wire.receive(&self.mailbox, usize::MAX).await {}
+        };
+        let giving_up = async {
+            let _ = timeout(LONG_RETRY_TIMEOUT, input_or_end).await;
+            cancellation.abandon();
+            std::future::pending().await
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = running => reply,
+            never = giving_up => never,
+        };
+        self.on_read_ahead();
+        reply
+    }
+}
+
+/// The commands of one connection that do not count toward the limits yet.
+#[derive(Debug)]
+struct Uncounted {
+    /// The number of further commands that may belong to the handshake, which never counts.
+    handshake_left: u8,
+    /// The commands of the open block, and their size.
+    commands: u64,
+    bytes: usize,
+}
+
+impl Default for Uncounted {
+    fn default() -> Self {
+        Self {
+            handshake_left: HANDSHAKE_COMMANDS_MAX,
+            commands: 0,
+            bytes: 0,
+        }
+    }
+}
+
+/// A user's limits on requests and bytes per second. They are counted here, because the nodes see
+/// only the reads and commits that the commands of many connections share.
+///
+/// Above a limit, a command waits for as long as its client does, and is never refused. A block
+/// waits and counts as a whole, when it ends.
+impl Connection {
+    /// Takes the next command, whose `spec` is `None` if it is invalid. Returns true if it must now
+    /// wait for the limits, and then count.
+    fn must_count(&mut self, spec: Option<&Spec>, args: &[Bytes]) -> bool {
+        let uncounted = &mut self.uncounted;
+        if uncounted.handshake_left > 0 && spec.is_some_and(|spec| spec.is_handshake(args)) {
+            uncounted.handshake_left -= 1;
+            return false;
+        }
+        uncounted.handshake_left = 0;
+        uncounted.commands += 1;
+        uncounted.bytes += args.iter().map(Bytes::len).sum::<usize>();
+        let joins_block = |spec: &Spec| match spec.handler {
+            Handler::Control(Control::Multi) => !self.multi.is_open(),
+            _ => self.multi.would_queue(spec),
+        };
+        !spec.is_some_and(joins_block)
+    }
+
+    /// Counts the last command, or the block that it ends.
+    fn count_commands(&mut self) {
+        let commands = std::mem::take(&mut self.uncounted.commands);
+        let bytes = std::mem::take(&mut self.uncounted.bytes);
+        self.access.charge_rates(commands, bytes as u64);
+    }
+
+    /// Counts the replies since the last call, and returns their size.
+    fn count_replies(&mut self) -> usize {
+        let bytes = std::mem::take(&mut self.wire.uncounted_bytes);
+        if bytes > 0 && self.uncounted.handshake_left == 0 {
+            self.access.charge_rates(0, bytes as u64);
+        }
+        bytes
+    }
+
+    /// Waits until the user is within its limits. Fails if the input ends first, because the client
+    /// may have sent the waiting commands again, and newer ones after them.
+    async fn wait_for_rate(&mut self) -> io::Result<()> {
+        let began = Instant::now();
+        let held_bytes = self.uncounted.bytes + self.pending_bytes + self.parser.held_bytes();
+        // The command of a revoked user goes on to get its error.
+        while let Some(delay) = self.access.rate_delay().filter(|_| !self.is_denied()) {
+            let until = Instant::now() + delay;
+            while Instant::now() < until {
+                let input_max = self.wire.read_ahead_max(began, held_bytes);
+                // Pushes must not overtake the replies of pending units.
+                if self.pending.is_empty() {
+                    self.attend(Some(until), input_max).await?;
+                } else {
+                    let receiving = self.wire.receive(&self.mailbox, input_max);
+                    timeout_at(until, receiving).await.ok().transpose()?;
+                }
+                if self.wire.has_ended() {
+                    return Err(dropped());
+                }
+            }
+            self.on_read_ahead();
+        }
+        Ok(())
     }
 }

@@ -11,7 +11,6 @@
 
 mod chores;
 mod directory;
-mod dispatch;
 mod interests;
 mod mailbox;
 mod sequencer;
@@ -27,11 +26,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use catena_client::{Error, Seq, ShardId, get_each};
+use catena_client::{Error, KeyChange, Seq, ShardId, WatchEvent, get_each};
+use catena_composite::Generation;
 use catena_proto::level::Level;
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::{RwLock, watch};
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout};
 
 pub(crate) use self::chores::Chore;
@@ -43,6 +44,7 @@ pub(crate) use self::interests::{
     CONNECTION_BYTES_MAX, Enrollment, Interest, MATCH_COST_MAX, Subject,
 };
 pub(crate) use self::mailbox::{Delivery, Mail, Mailbox};
+use self::sequencer::Sequencer;
 use self::setting::Setting;
 use self::waiters::Waiters;
 pub(crate) use self::waiters::{Demand, Waiter};
@@ -50,13 +52,19 @@ use self::watches::Watches;
 pub(crate) use self::watches::{Scope, WatchHandle};
 use crate::Store;
 use crate::commands::Topic;
+use crate::commands::messaging::{KEYEVENT, KEYSPACE, channel_row};
+use crate::keyspace::{database_of, key_of};
 use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
+use crate::store::now_us;
 use crate::transaction::events::{
-    Audience, Flags, PREDECESSORS_MAX, Patterns, Publication, PublicationId,
+    Audience, Class, Flags, MessageRow, Notification, PREDECESSORS_MAX, Patterns, Publication,
+    PublicationId,
 };
 
 /// The number of its own commits that a connection remembers. The watch is rarely further behind.
 const OWN_COMMITS_MAX: usize = 256;
+/// The most changes that are compared with the tracked prefixes in one step.
+const STEP_ROWS_MAX: usize = 256;
 
 /// A record in the log of a shard.
 pub(crate) type Position = (ShardId, Seq);
@@ -208,4 +216,101 @@ fn random<const BYTES: usize>() -> [u8; BYTES] {
     let filled = SystemRandom::new().fill(&mut bytes);
     filled.expect("the operating system has random numbers");
     bytes
+}
+
+/// Turns the changes that a watch reports into wake-ups and mail.
+impl Feed {
+    async fn dispatch_messages(&self, events: &[WatchEvent], sequencer: &mut Sequencer) {
+        let (seal, now_us) = (self.store.seal(), now_us());
+        for event in events {
+            if let KeyChange::Put(value) = &event.now
+                && let Some(row) = MessageRow::parse(seal, &event.key, value)
+            {
+                sequencer.add(row, (event.shard, event.seq), now_us);
+            }
+        }
+        for (message, at) in sequencer.take_ready(now_us) {
+            let delivery = Delivery {
+                row: channel_row(&message.channel),
+                channel: message.channel,
+                payload: message.payload,
+                at,
+            };
+            self.deliver(message.topic, delivery).await;
+        }
+    }
+
+    async fn dispatch_changes(self: &Arc<Self>, scope: &Scope, events: &[WatchEvent]) {
+        let seal = self.store.seal();
+        for event in events {
+            self.waiters.lock().on_change(scope, seal, event);
+        }
+        if *scope != Scope::Keys || events.is_empty() {
+            return;
+        }
+        self.refresh_setting(Instant::now()).await;
+        for record in events.chunk_by(|left, right| left.seq == right.seq) {
+            let at = (record[0].shard, record[0].seq);
+            let (rows, notifications) = self.read_record(record);
+            for rows in rows.chunks(STEP_ROWS_MAX) {
+                self.interests.lock().invalidate(rows, at);
+                consume_budget().await;
+            }
+            for notification in notifications {
+                self.announce(&notification, at).await;
+            }
+        }
+    }
+
+    /// Returns the rows of the keys that a record has changed, and its notifications in order.
+    fn read_record<'a>(&self, record: &'a [WatchEvent]) -> (Vec<&'a Bytes>, Vec<Notification>) {
+        let (seal, mut rows, mut notifications) = (self.store.seal(), Vec::new(), Vec::new());
+        for event in record
+            .iter()
+            .filter(|event| database_of(&event.key).is_some())
+        {
+            match (seal.element(&event.key), &event.now) {
+                (None, change) => {
+                    rows.push(&event.key);
+                    if *change == KeyChange::Expired && self.flags().enables(Class::Expired) {
+                        notifications.push(Notification {
+                            ordinal: 0,
+                            row: Bytes::copy_from_slice(&event.key),
+                            event: "expired".into(),
+                        });
+                    }
+                }
+                (Some(element), KeyChange::Put(value))
+                    if element.generation == Generation::EVENTS =>
+                {
+                    let events = Notification::parse(element.key, value, self.flags());
+                    notifications.extend(events.unwrap_or_default());
+                }
+                (Some(_), _) => {}
+            }
+        }
+        notifications.sort_by_key(|notification| notification.ordinal);
+        (rows, notifications)
+    }
+
+    async fn announce(&self, Notification { row, event, .. }: &Notification, at: Position) {
+        let (flags, key) = (self.flags(), &key_of(row));
+        let database = database_of(row).unwrap_or_default().index();
+        for (is_enabled, start, name, payload) in [
+            (flags.has_keyspace(), KEYSPACE, key, event),
+            (flags.has_keyevent(), KEYEVENT, event, key),
+        ] {
+            if is_enabled {
+                let delivery = Delivery {
+                    channel: [format!("{start}{database}__:").as_bytes(), name]
+                        .concat()
+                        .into(),
+                    payload: payload.clone(),
+                    row: row.clone(),
+                    at,
+                };
+                self.deliver(Topic::Channel, delivery).await;
+            }
+        }
+    }
 }

@@ -8,7 +8,6 @@
 //! No step can be undone. See `docs/internals/collection-rows.md`.
 
 mod build;
-mod removal;
 mod sweeper;
 
 use bytes::Bytes;

@@ -5,7 +5,6 @@
 
 mod census;
 mod clients;
-mod replicas;
 mod tally;
 
 use std::sync::atomic::Ordering;
@@ -13,15 +12,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-pub(crate) use catena_composite::DATABASE_ROWS;
 use catena_proto::node_quotas::PrefixStatus;
 use catena_proto::range::KeyRange;
-use tokio::time::Instant;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 
 use self::census::{Census, Count};
-pub(crate) use self::clients::{Clients, Description, Registration, Wait};
-use self::replicas::Replicas;
-pub(crate) use self::tally::{Tally, Totals};
 use crate::Store;
 use crate::commands::config::Maxmemory;
 use crate::commands::introspection::REDIS_VERSION;
@@ -30,9 +26,15 @@ use crate::node::Node;
 use crate::reply::Reply;
 use crate::sentinel::{Address, Sentinel};
 use crate::store::Executor;
+pub(crate) use catena_composite::DATABASE_ROWS;
+
+pub(crate) use self::clients::{Clients, Description, Registration, Wait};
+pub(crate) use self::tally::{Tally, Totals};
 
 /// Time for which `INFO` waits for the cluster before it reports what it knew before.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Minimum time between two requests for the routes, whose size grows with the cluster.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of a listener that its connections report on.
 #[derive(Debug)]
@@ -194,5 +196,36 @@ impl Listener {
             ("Catena", count.age_field()),
             ("Keyspace", count.database_fields()),
         ]
+    }
+}
+
+/// The last result, and the time at which it was requested.
+#[derive(Debug, Default)]
+struct Replicas(Mutex<Option<(usize, Instant)>>);
+
+impl Replicas {
+    /// Returns the number of members beside the head in the shortest chain of any database.
+    async fn count(&self, store: &Store) -> usize {
+        if let Some((count, requested)) = &mut *self.0.lock() {
+            if requested.elapsed() < REFRESH_INTERVAL {
+                return *count;
+            }
+            *requested = Instant::now();
+        }
+        let refresh = async {
+            let client = store.client().await.ok()?;
+            // A client that sends nothing to a chain would not notice its changes.
+            client.learn_all_routes().await.ok()?;
+            let chains = client.chains().into_iter();
+            let chains = chains.filter(|chain| chain.range.overlap(&DATABASE_ROWS).is_some());
+            let members = chains.map(|chain| chain.members.len()).min()?;
+            Some(members.saturating_sub(1))
+        };
+        let refreshed = timeout(WAIT_TIMEOUT, Box::pin(refresh)).await;
+        let mut last = self.0.lock();
+        if let Ok(Some(count)) = refreshed {
+            *last = Some((count, Instant::now()));
+        }
+        last.map_or(0, |(count, _)| count)
     }
 }

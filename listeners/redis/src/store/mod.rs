@@ -6,7 +6,6 @@
 //! ```
 
 mod attempt;
-mod builds;
 mod cursors;
 mod deadlines;
 mod elements;
@@ -18,7 +17,6 @@ mod ordered;
 mod outage;
 mod ranges;
 mod scripts;
-mod shards;
 mod split;
 mod time_limit;
 mod workers;
@@ -27,11 +25,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use catena_client::{Cause, Client, Error, Location, MergeTimeout, Options, Seq, ShardId, stamp};
-use catena_composite::Seal;
+use catena_client::{
+    Cause, Client, Error, Location, MergeTimeout, Options, Reserve, Seq, ShardId, stamp,
+};
+use catena_composite::{Generation, Seal};
 use catena_proto::ids::Epoch;
 use catena_shares::{Party, REQUEST_COST, Throttle};
 use futures::future::BoxFuture;
@@ -57,6 +57,7 @@ use self::workers::{Allowance, Workers};
 use crate::collection::{Cache, Refusal};
 use crate::commands::{Call, Outcome, VERSION};
 use crate::feed::Feed;
+use crate::generations::Build;
 use crate::keyspace::Database;
 use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, HEAVY_COMMANDS_MAX,
@@ -66,6 +67,9 @@ use crate::memory::{Budget, Charge};
 use crate::reply::Reply;
 use crate::stats::Counters;
 use crate::transaction::{Context, Unit};
+
+/// The TTL of a fence. It is several times as long as a command is retried.
+const FENCE_TTL: Duration = Duration::from_secs(30);
 
 type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Client, Error>> + Send + Sync>;
 
@@ -502,4 +506,88 @@ pub(crate) fn random() -> u64 {
 pub(crate) fn now_us() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_micros() as i64)
+}
+
+/// Begins the generations that commands write.
+impl Executor {
+    /// Begins a generation of `key`. The user's grants and quotas apply to its fence.
+    async fn begin_build(
+        &self,
+        key: &Bytes,
+        generation: Generation,
+        reserve: Option<Reserve>,
+    ) -> Result<Build, Error> {
+        let client = self.store.client().await?;
+        let registrar = self.resources.internal.client().await?;
+        Build::begin(client, registrar, key, generation, FENCE_TTL, reserve).await
+    }
+}
+
+type Shards = BTreeMap<ShardId, Location>;
+
+/// The shards of rows and units, by the routes that the client knows.
+///
+/// They decide which units share a commit. An outdated route costs time, but never atomicity.
+impl Store {
+    /// Returns the shards of the rows whose routes are known.
+    fn shards_of<'a>(&self, rows: impl Iterator<Item = &'a Bytes> + Clone) -> Shards {
+        let locate = |row: &Bytes| self.locate(row).map(|at| (at.shard, at));
+        let first = rows.clone().min().and_then(locate);
+        // A shard is a range, so if it has the lowest and the highest row, it has them all.
+        match first.filter(|_| first == rows.clone().max().and_then(locate)) {
+            Some(only) => Shards::from([only]),
+            None => rows.filter_map(locate).collect(),
+        }
+    }
+
+    /// Returns the shards of the rows that the units name.
+    fn shards_named_by(&self, units: &[Unit]) -> Shards {
+        let mut rows = Vec::new();
+        for unit in units {
+            unit.visit_rows(&mut |row, _| rows.push(row));
+        }
+        self.shards_of(rows.into_iter())
+    }
+
+    /// Returns the shard that has all rows that the units name, if there is one.
+    fn only_shard(&self, units: &[Unit]) -> Option<ShardId> {
+        let mut ends: Option<(&Bytes, &Bytes)> = None;
+        for unit in units {
+            unit.visit_rows(&mut |row, _| {
+                let widen = |(first, last)| (row.min(first), row.max(last));
+                ends = Some(ends.map_or((row, row), widen));
+            });
+        }
+        let (first, last) = ends?;
+        let at = self.locate(first)?;
+        (std::ptr::eq(first, last) || self.locate(last) == Some(at)).then_some(at.shard)
+    }
+
+    /// Returns the number of leading units that name the same shards, or none.
+    fn count_in_same_shards(&self, units: &[Unit]) -> usize {
+        if units.len() == 1 || self.only_shard(units).is_some() {
+            return units.len();
+        }
+        let mut group = None;
+        let is_same = |unit: &&[Unit]| {
+            let shards = self.shards_named_by(unit);
+            shards.is_empty() || *group.get_or_insert_with(|| shards.clone()) == shards
+        };
+        units.chunks(1).take_while(is_same).count()
+    }
+
+    /// Returns true if a commit of `rows` makes no unit depend on a shard because of another unit.
+    fn may_share_commit<'a>(&self, units: &[Unit], rows: impl Iterator<Item = &'a Bytes>) -> bool {
+        // An element counts as its key, or a split inside a queue would end its shared commits.
+        let seal = self.seal();
+        let key_of =
+            |row: &Bytes| row.slice_ref(seal.element(row).map_or(row, |element| element.key));
+        let shards = self.shards_of(Vec::from_iter(rows.map(key_of)).iter());
+        let needs_all = |unit: &[Unit]| {
+            let named = self.shards_named_by(unit);
+            let needs_no_row = unit[0].is_point_read() && unit[0].first_row().is_none();
+            needs_no_row || shards.keys().all(|shard| named.contains_key(shard))
+        };
+        units.len() == 1 || shards.len() <= 1 || units.chunks(1).all(needs_all)
+    }
 }

@@ -15,8 +15,8 @@ use catena_proto::rng::Rng;
 use super::events::Events;
 use super::rows::{Expiry, Pattern, Row, Rows};
 use super::space::Space;
-use super::{Context, RowSource};
-use crate::collection::{Draft, Revision, Wants};
+use super::{Context, RowSource, Void};
+use crate::collection::{Draft, Planner, Revision, Wants};
 use crate::commands::glob;
 use crate::limits::{ASYNC_WORKER_STEPS_MAX, REPLY_BYTES_MAX, STEPS_MAX, UNIT_OPS_MAX};
 
@@ -426,5 +426,27 @@ impl<'a> Buffer<'a> {
             Expiry::Never | Expiry::At(_) | Expiry::Later => {}
         }
         row
+    }
+}
+
+/// The end of a run on a collection whose header is not stored yet, as during an import.
+impl Buffer<'_> {
+    /// Returns the new header of `key` if it has changed, and the changes of its element rows. No
+    /// client can see those, so they need not fit one batch.
+    pub(crate) fn into_detached(mut self, key: &Bytes) -> Result<Option<(Bytes, Planner)>, Void> {
+        if self.is_too_large() {
+            return Err(Void::TooLarge);
+        }
+        if !self.needs.is_empty() {
+            return Err(Void::Needs(self.needs.into()));
+        }
+        let draft = self.entries.remove(key).and_then(|entry| entry.draft);
+        let Some(draft) = draft.filter(|draft| draft.is_changed) else {
+            return Ok(None);
+        };
+        let planner = Planner::new(self.seal(), self.context.layout, self.context.nonce, 0);
+        let mut planner = planner.without_staging();
+        let header = planner.add(key, *draft).map_err(Void::Refused)?;
+        Ok(Some((header, planner)))
     }
 }

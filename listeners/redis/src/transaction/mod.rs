@@ -6,7 +6,6 @@
 mod buffer;
 mod commit;
 mod context;
-mod detached;
 #[cfg(test)]
 pub(crate) mod driver;
 pub(crate) mod events;

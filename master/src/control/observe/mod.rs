@@ -13,13 +13,11 @@ mod load_history;
 pub(super) mod node_state;
 mod observed;
 pub(super) mod probes;
-mod progress;
 mod push_backlog;
 pub(super) mod reachability;
 pub(super) mod scaling;
 mod shard_load;
 pub(super) mod slow;
-mod soundness;
 pub(super) mod window;
 
 pub use self::ages::DiscrepancyAges;

@@ -8,16 +8,15 @@
 pub(super) mod detour;
 pub(super) mod load;
 pub(super) mod search;
-mod surplus;
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 
 use self::load::{LoadModel, may_reorder, replaced};
-
 use super::balance::member_nodes;
 use super::discrepancy::{BalanceStep, Discrepancy, Measure, RebalanceStep};
 use super::limits::{
@@ -32,9 +31,11 @@ use super::membership::remedies::full_disk;
 use super::observe::node_state::NodeState;
 use super::observe::slow::is_clearly_slow;
 use super::round::Round;
+use crate::control::limits::sync_updates_max;
 use crate::state::ledger::is_within;
 use crate::state::{
-    ChainStep, Change, DesiredNodeState, MasterState, Mutant, Removal, ShardRecord, next_to_rejoin,
+    ChainStep, Change, DesiredNodeState, MasterState, Mutant, Removal, ReplicasState, ShardRecord,
+    next_to_rejoin,
 };
 
 /// The first serving epoch of a new chain.
@@ -57,7 +58,7 @@ pub(super) fn compare(model: &LoadModel<'_>) -> Vec<Discrepancy> {
 /// Removes replaced members, cancels stuck moves, advances reorderings, and starts new steps.
 pub(super) fn run(round: &mut Round<'_>) {
     remove_replaced(round);
-    surplus::remove_surplus(round);
+    remove_surplus(round);
     cancel_stuck_moves(round);
     // A reordering removes a member that only the membership controller can add again.
     if !round.desired.is_paused(MEMBERSHIP) {
@@ -418,4 +419,60 @@ fn slow_nodes(round: &Round<'_>) -> BTreeSet<NodeId> {
 fn returning_nodes(desired: &MasterState) -> impl Iterator<Item = NodeId> {
     let states = desired.desired_states();
     states.filter_map(|(node, state)| (state == DesiredNodeState::Return).then_some(node))
+}
+
+/// Removes one member from each chain that is too long, and has no other change pending.
+fn remove_surplus(round: &mut Round<'_>) {
+    if round.desired.replicas_state() != ReplicasState::Lowering {
+        return;
+    }
+    let wanted = round.desired.replicas_wanted();
+    let mut chain_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for member in round.config.chains.values().flat_map(|it| &it.members) {
+        *chain_counts.entry(member.node).or_default() += 1;
+    }
+    // A failover must not wait behind the removals of thousands of chains.
+    let actions_max = round.action_count() + sync_updates_max(round.config.chains.len());
+    for (chain, record) in round.desired.chains_with_records() {
+        if round.action_count() >= actions_max {
+            return;
+        }
+        let is_due = round.desired.staying_count(chain, record) > wanted
+            && record.order().is_empty()
+            && record.moves().is_empty()
+            && record.pending_split().is_none();
+        if is_due && let Some(node) = least_needed(round, chain, &chain_counts) {
+            chain_counts.entry(node).and_modify(|count| *count -= 1);
+            let cause = format!("the number of replicas is {wanted}");
+            remove(round, chain, node, cause);
+        }
+    }
+}
+
+/// Selects the member to remove: one that has a fault, then one that shares its zone, then the one
+/// in the most chains. Among equals it is the nearest to the tail, so that the head stays.
+fn least_needed(
+    round: &Round<'_>,
+    chain: &ChainConfig,
+    chain_counts: &BTreeMap<NodeId, usize>,
+) -> Option<NodeId> {
+    let members = member_nodes(chain);
+    let zone = |node: &NodeId| {
+        let zone = round.config.nodes.get(node)?.zone.as_str();
+        (!zone.is_empty()).then_some(zone)
+    };
+    let needs = members.iter().enumerate().map(|(position, node)| {
+        let others = Vec::from_iter(members.iter().copied().filter(|other| other != node));
+        let links = &round.observed.history().links;
+        let need = (
+            round.reachability.needs(chain, *node),
+            round.may_stay(*node) && round.may_join(*node),
+            zone(node).is_some() && others.iter().all(|other| zone(other) != zone(node)),
+            !links.allows_change(&members, &others),
+            !round.is_short_of_space(*node),
+            Reverse((chain_counts.get(node), position)),
+        );
+        (need, *node)
+    });
+    needs.min().map(|(_, node)| node)
 }

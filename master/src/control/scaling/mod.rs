@@ -4,7 +4,6 @@
 //! It only changes boundaries, and placement moves the shards. Every doubt is resolved against a
 //! change. While the controller is off, its findings about splits become advice.
 
-mod advice;
 pub(super) mod batch_marks;
 mod cut;
 mod findings;

@@ -5,7 +5,6 @@
 //! nothing. A new kind of target needs a variant of [`Target`] and a file here.
 
 mod chain;
-mod cluster;
 mod full_disk;
 mod locks;
 mod node;
@@ -21,14 +20,16 @@ use catena_proto::time::Mono;
 use super::alarms::{AlarmKind, Subject};
 use super::discrepancy::Discrepancy;
 use super::limits::NEW_LEADER_GRACE;
-use super::membership::MEMBERSHIP;
 use super::membership::admission::budget::TransferBudget;
-use super::membership::blocked;
-use super::observe::DiscrepancyAges;
-use super::observe::Observed;
+use super::membership::{MEMBERSHIP, blocked};
+use super::observe::{DiscrepancyAges, Observed};
 use super::placement::PLACEMENT;
 use super::round::Round;
+use crate::control::alarms::Shortage;
 use crate::state::{MasterState, WallMs};
+
+/// The maximum number of blocked chains in the explanation, and of short ones.
+const CHAINS_SHOWN_MAX: usize = 16;
 
 /// The object that `catena why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,7 +149,7 @@ pub fn explain(
         Target::Drain(node) => node::drain(&round, &budget, node)?,
         Target::Rollout => return None,
         Target::Scaling => scaling::explain(&round),
-        Target::Cluster => cluster::explain(&round),
+        Target::Cluster => explain_cluster(&round),
     };
     let mut registered = round.config.nodes.keys();
     let out_of_contact =
@@ -223,4 +224,47 @@ fn with_age(round: &Round<'_>, discrepancy: &Discrepancy) -> String {
         0 => discrepancy.to_string(),
         seconds => format!("{discrepancy}, for {seconds} s"),
     }
+}
+
+fn explain_cluster(round: &Round<'_>) -> Explanation {
+    let blocked = round.found.iter().filter_map(|found| match found {
+        Discrepancy::Blocked { shard } => Some((*shard, with_age(round, found))),
+        _ => blocked::describe(round, found),
+    });
+    // The first reason of a chain is the more specific one.
+    let blocked: BTreeMap<_, _> = blocked.rev().collect();
+    let (count, chains) = (blocked.len(), round.config.chains.len());
+    let mut explanation = Explanation {
+        state: format!("{count} of {chains} chains blocked"),
+        ..Explanation::default()
+    };
+    let chains = round.desired.chains_with_records();
+    let chains = chains.filter(|(chain, _)| !blocked.contains_key(&chain.shard));
+    let short = chains.filter_map(|(c, record)| Some((Shortage::of(round, c, record).next()?, c)));
+    let mut short: Vec<_> = short.collect();
+    short.sort_by_key(|(shortage, _)| *shortage);
+    for (shard, reason) in blocked.into_iter().take(CHAINS_SHOWN_MAX) {
+        explanation.blocked_by.push(reason);
+        let line = format!("see `catena why chain/{shard}`");
+        explanation.to_do.push(line);
+    }
+    for (shortage, chain) in short.iter().take(CHAINS_SHOWN_MAX) {
+        let lines = match shortage {
+            Shortage::BelowFloor => &mut explanation.blocked_by,
+            _ => &mut explanation.waits_for,
+        };
+        lines.push(shortage.describe(round, chain));
+    }
+    if let Some(more) = short.len().checked_sub(CHAINS_SHOWN_MAX).filter(|n| *n > 0) {
+        let line = format!("{more} more chains lack copies: see `catena chain list`");
+        explanation.waits_for.push(line);
+    }
+    if let Some((_, worst)) = short.first() {
+        let line = format!("see `catena why chain/{}`", worst.shard);
+        explanation.to_do.push(line);
+    }
+    locks::add_overdue(round, |_| true, &mut explanation);
+    add_open_alarms(round, &mut explanation, [], false);
+    add_paused_controllers(round, &mut explanation);
+    explanation
 }

@@ -1,7 +1,6 @@
 //! The transport between masters: Raft messages and identity handshakes as JSON over gRPC.
 
 pub(super) mod address_book;
-mod appends;
 pub(super) mod fetch;
 pub(super) mod handshake;
 pub(super) mod network;

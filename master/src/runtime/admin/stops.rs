@@ -20,7 +20,7 @@ use crate::runtime::audit::Operator;
 use crate::runtime::context::MasterContext;
 use crate::runtime::inbox::{LEADER_RESPONSE_TIMEOUT, LeaderEvent};
 use crate::runtime::stops::{PermitAction, StopCall};
-use crate::runtime::view::stops::response;
+use crate::runtime::view::response;
 
 /// The calls per second that all nodes and masters together may make. Each visits every chain.
 const PROCESS_CALLS_PER_S: NonZeroU32 = NonZeroU32::new(20).expect("not zero");

@@ -1,6 +1,5 @@
 //! `catena export`: writes keys to a file or stdout, from one snapshot or from one for each shard.
 
-mod collections;
 mod coverage;
 mod selection;
 

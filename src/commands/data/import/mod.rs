@@ -6,7 +6,6 @@ mod backslash;
 mod csv_header;
 mod csv_records;
 mod csv_rows;
-mod encoded;
 mod json_rows;
 mod rows;
 

@@ -10,11 +10,11 @@ use catena_proto::transaction::{LockSet, batch_of};
 use catena_proto::turn::concerns_turn;
 
 use super::{Blocker, Queue, Rank, Waiter, Work};
+use crate::replica::Writer;
 use crate::replica::epoch::in_force::InForce;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::transaction::lock_index::locks_of;
 use crate::replica::transaction::table::Table;
-use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Replica};
 
 /// A view of the locks that prepares hold, and of those that waiters request.

@@ -17,12 +17,12 @@ use catena_proto::rng::mix;
 use catena_proto::time::Mono;
 
 use super::{Blocker, Held, Holder, Queue, Rank, Waiter, Work};
+use crate::replica::Writer;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::transaction::participant::PREPARE_WAIT;
 use crate::replica::transaction::tenure::Tenure;
 use crate::replica::transaction::{OPERATION_BYTES, TICK};
 use crate::replica::write::batch::read;
-use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Reply, Submission};
 
 /// Maximum granted turns of a shard. They leave room in its queue for the requests that wait.

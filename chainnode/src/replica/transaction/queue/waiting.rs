@@ -19,6 +19,7 @@ use catena_proto::turn::{GrantRequest, Token, TurnRequest};
 use super::conflicts::Conflicts;
 use super::ranks::Ranks;
 use super::{Blocker, Holder, Queue, Rank, Waiter, Work};
+use crate::replica::Writer;
 use crate::replica::expiry::Expiry;
 use crate::replica::transaction::coordinator::VOTE_TIMEOUT_MAX;
 use crate::replica::transaction::io::{RowRead, Sender, TransactionOutput};
@@ -28,7 +29,6 @@ use crate::replica::transaction::status::TransactionCounts;
 use crate::replica::transaction::table::Table;
 use crate::replica::transaction::tenure::Tenure;
 use crate::replica::transaction::{REQUEST_WAIT_MAX, Transactions, give_up_at, memory_of};
-use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Outputs, Refusal, Reply, Submission};
 
 /// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused

@@ -13,7 +13,7 @@ use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;
 use super::space_need::new_markers;
 use crate::quota::{Allowances, Excess, Growth, Restriction};
-use crate::replica::writer::Writer;
+use crate::replica::Writer;
 use crate::replica::{Refusal, Replica};
 
 impl Replica {

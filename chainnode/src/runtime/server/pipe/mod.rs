@@ -7,16 +7,13 @@
 //! waits for the disk; requests that need it go to `misses` and `held`.
 
 mod aliases;
-mod delay;
 mod direct;
-mod get;
 mod held;
 mod misses;
 mod pending;
 mod queue_delay;
 mod rate_wait;
 mod reads;
-mod response_queue;
 mod scans;
 mod service;
 mod share;
@@ -24,18 +21,19 @@ mod sizes;
 mod tally;
 mod value_arena;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
-use catena_proto::call::{Call, CallResponse};
+use catena_proto::call::{Call, CallResponse, StaleBound};
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
 use catena_proto::conversion::frames::{Calls, FrameItem, Route, put_response};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
@@ -49,15 +47,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
 use self::aliases::Aliases;
-use self::delay::{Arrival, FrameDelay};
-use self::get::{Get, WaitingGet};
 use self::held::HeldWrites;
 use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
 use self::rate_wait::RateWait;
-use self::response_queue::ResponseQueue;
 use self::scans::Scans;
+pub use self::service::LocalPipes;
+pub(crate) use self::service::PipeService;
 use self::sizes::{SizePredictor, is_oversized, response_bytes, use_unary, value_bytes};
 use self::tally::{Tally, Ticket};
 use super::ServerContext;
@@ -68,14 +65,13 @@ use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Req
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::base::requests::Op;
+use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::read::point::RowError;
 use crate::runtime::read::preread::preread_from_memory;
+use crate::runtime::server::admit::Waiting;
 use crate::runtime::state::lifecycle::Closed;
 use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
-
-pub use self::service::LocalPipes;
-pub(crate) use self::service::PipeService;
 
 /// Incoming frames processed before the ready responses are sent.
 const FRAMES_AT_ONCE: usize = 4;
@@ -581,5 +577,113 @@ impl Connection {
         let party = self.sender.party();
         self.charge = self.ctx.responses.charge(party, self.responses.bytes);
         frame
+    }
+}
+
+// The frame of a pipe that has arrived and is not processed yet. A failpoint can delay it, though
+// never outside `testing` builds.
+
+/// An event in the requests of a pipe.
+pub(crate) enum Arrival {
+    /// A frame, with its arrival time.
+    Frame(Mono, Bytes),
+    /// The end of the requests.
+    End,
+}
+
+/// The next frame.
+#[derive(Default)]
+pub(crate) struct FrameDelay {
+    next: Option<Arrival>,
+    timer: Option<BoxFuture<'static, ()>>,
+}
+
+impl FrameDelay {
+    /// Polls until [`Self::take`] has a result.
+    pub(crate) fn poll(
+        &mut self,
+        slowdown: &Slowdown,
+        requests: &mut PipeRequests<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<()> {
+        if self.next.is_none() {
+            let frame = ready!(requests(context));
+            let delay = frame.as_ref().and_then(|_| slowdown.delay());
+            self.timer = delay.map(|span| tokio::time::sleep(span).boxed());
+            self.next =
+                Some(frame.map_or(Arrival::End, |frame| Arrival::Frame(clock::now(), frame)));
+        }
+        if let Some(timer) = &mut self.timer {
+            ready!(timer.poll_unpin(context));
+            self.timer = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Removes and returns what has arrived.
+    pub(crate) const fn take(&mut self) -> Option<Arrival> {
+        self.next.take()
+    }
+}
+
+/// A pending get.
+#[derive(Clone)]
+struct Get<Key = Admitted<Bytes>> {
+    shard: ShardId,
+    call: Ticket,
+    key: Key,
+    /// The staleness bound; `None` for a linearizable read.
+    stale: Option<StaleBound>,
+    /// The record whose commit the read has already waited for.
+    waited_for: Option<Seq>,
+    /// True if the response for a missing key must carry the commit point.
+    wants_commit_point: bool,
+    deadline: Mono,
+}
+
+/// A get that waits for a commit, the disk or room for its response.
+type WaitingGet = Get<Waiting<Bytes>>;
+
+impl Get {
+    fn wait(self) -> WaitingGet {
+        let Ok(get) = self.try_map_key(|key| Ok::<_, !>(key.wait()));
+        get
+    }
+}
+
+impl<Key> Get<Key> {
+    fn try_map_key<New, E>(
+        self,
+        convert: impl FnOnce(Key) -> Result<New, E>,
+    ) -> Result<Get<New>, E> {
+        Ok(Get {
+            shard: self.shard,
+            call: self.call,
+            key: convert(self.key)?,
+            stale: self.stale,
+            waited_for: self.waited_for,
+            wants_commit_point: self.wants_commit_point,
+            deadline: self.deadline,
+        })
+    }
+}
+
+#[derive(Default)]
+struct ResponseQueue {
+    queue: VecDeque<(Ticket, CallResponse)>,
+    /// Total size of the values in the queued responses, in bytes.
+    bytes: usize,
+}
+
+impl ResponseQueue {
+    fn push(&mut self, call: Ticket, response: CallResponse) {
+        self.bytes += value_bytes(&response);
+        self.queue.push_back((call, response));
+    }
+
+    fn pop_back(&mut self) -> Option<(Ticket, CallResponse)> {
+        let (call, response) = self.queue.pop_back()?;
+        self.bytes -= value_bytes(&response);
+        Some((call, response))
     }
 }

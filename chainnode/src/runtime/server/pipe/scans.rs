@@ -16,10 +16,10 @@ use tokio::task::JoinSet;
 use super::tally::Ticket;
 use super::{Connection, RESPONSE_OVERHEAD_BYTES, RETRY_AFTER};
 use crate::runtime::read::range::PageShape;
+use crate::runtime::server::ScanKind;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::{Admitted, Waiting};
 use crate::runtime::server::budget::{CALL_PATIENCE, Charge};
-use crate::runtime::server::scan_permits::ScanKind;
 use crate::runtime::server::unary::scans::{page_limit, scan_page};
 
 /// Maximum size of a page, in bytes. With its overhead, it fills half a frame.

@@ -29,7 +29,7 @@ use crate::replica;
 use crate::runtime::base::clock;
 use crate::runtime::read::locks::Pause;
 use crate::runtime::server::admit::Admitted;
-use crate::runtime::server::forward::snapshots::RemotePart;
+use crate::runtime::server::forward::RemotePart;
 use crate::runtime::state::routes::Subrange;
 
 /// Maximum shards of a consistent scan. It pauses them one by one, and the first pause must outlast

@@ -6,17 +6,23 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_proto::call::{
-    DeleteRangeCall, Freshness, GetCall, GetResponse, ScanCall, StaleBound, WriteResponse,
+    DeleteRangeCall, Freshness, GetCall, GetResponse, Header, RoutesCall, RoutesPage, ScanCall,
+    StaleBound, WriteResponse,
 };
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::conversion::ParseError;
 use catena_proto::conversion::kv::get_calls;
+use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::limits::{self, SHARD_STARTS_MAX, batch_overhead_bytes};
 use catena_proto::op::{Command, Found, Outcome, RequestId};
-use catena_proto::turn::GrantRequest;
+use catena_proto::transaction::batch_of;
+use catena_proto::turn::{GrantRequest, Granted, Turn};
 use catena_proto::watch::WatchCall;
-use catena_proto::{limits, wire};
+use catena_proto::wire;
 use catena_shares::REQUEST_COST;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
@@ -39,6 +45,19 @@ use crate::runtime::state::topology::Shard;
 /// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
 const READ_AGAIN_MAX: usize = 16;
+/// Maximum chains in one page of routes.
+const ROUTES_MAX: usize = 256;
+/// Maximum size of a chain and its members' addresses in a page of routes, in bytes. Each 128 is
+/// for IDs, epochs, tags and lengths.
+const ROUTE_BYTES_MAX: usize = 2 * limits::KEY_BYTES_MAX
+    + 128
+    + limits::CHAIN_MEMBERS_MAX * (2 * limits::ADDR_BYTES_MAX + limits::ZONE_BYTES_MAX + 128);
+const _: () = assert!(
+    (ROUTES_MAX + 1) * ROUTE_BYTES_MAX + SHARD_STARTS_MAX * (limits::KEY_BYTES_MAX + 128)
+        < limits::STOCK_RESPONSE_BYTES_MAX
+);
+/// The page size that the SDK of 0.2 asks for. Its first request has nothing else to know it by.
+const ROUTES_OF_0_2: usize = 256;
 
 /// The `Kv` service.
 #[derive(Clone)]
@@ -550,5 +569,199 @@ impl wire::kv_server::Kv for KvService {
         let by = &Requester::of(&request);
         self.list_routes(request.into_inner(), by)
             .map(Response::new)
+    }
+}
+
+/// The pages of routes that clients and peers ask for.
+impl KvService {
+    /// Returns a page of routes, and the first keys of the shards that the request names.
+    pub(super) fn list_routes(
+        &self,
+        request: wire::RoutesRequest,
+        by: &Requester,
+    ) -> Result<wire::RoutesResponse, Status> {
+        let named = request.shard_ids.clone();
+        let call = RoutesCall::try_from(request).map_err(invalid)?;
+        let call = self.ctx.admit(&by.sender, call)?;
+        self.check(call.header.cluster)?;
+        let topology = &self.ctx.topology;
+        let most = call.chains_max.unwrap_or(ROUTES_MAX).clamp(1, ROUTES_MAX);
+        let (start, end) = (call.start.clone(), None);
+        let range = KeyRange { start, end };
+        // The first chain may end before the range, and one more starts the next page.
+        let mut chains = topology.chains_in(&range, most + 2);
+        if by
+            .agent
+            .sees_aliases(call.chains_max == Some(ROUTES_OF_0_2))
+        {
+            let divided = chains.iter().flat_map(|chain| topology.with_aliases(chain));
+            chains = divided.collect();
+        }
+        chains.retain(|chain| chain.range.overlap(&range).is_some());
+        let next = chains.get(most).map(|first| first.range.start.clone());
+        chains.truncate(most);
+        let mut nodes = Vec::from_iter(chains.iter().flat_map(|chain| topology.nodes_of(chain)));
+        nodes.sort_by_key(|node| node.node);
+        nodes.dedup_by_key(|node| node.node);
+        let page = RoutesPage {
+            cluster: self.ctx.identity.cluster,
+            chains,
+            nodes,
+            next,
+        };
+        let start_of = |shard_id| {
+            let shard = ShardId::new(shard_id);
+            let start_key = topology.first_key(shard);
+            (start_key.is_some() || topology.is_forgotten(shard)).then_some(wire::ShardStart {
+                shard_id,
+                start_key,
+            })
+        };
+        Ok(wire::RoutesResponse {
+            shard_starts: named.into_iter().filter_map(start_of).collect(),
+            ..(&page).into()
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl wire::turns_server::Turns for KvService {
+    async fn take(
+        &self,
+        request: Request<wire::TurnRequest>,
+    ) -> Result<Response<wire::TurnResponse>, Status> {
+        let by = &Requester::of(&request);
+        let parsed = <(Header, GrantRequest)>::try_from(request.into_inner());
+        let (header, turn) = parsed.map_err(invalid)?;
+        let span = turn.span();
+        let turn = self.ctx.admit(&by.sender, Command::Turn(turn))?;
+        self.check(header.cluster)?;
+        self.ctx.responses.admit_write(by.sender.party())?;
+        let attempt = |chain| self.take_in(chain, header, &turn, &span, by);
+        let response = self.routed(&span.start, by, attempt).await?;
+        // Q5: the rows are from the end of the wait, and the user may have lost its rights by then.
+        by.sender.recheck().confirm(&turn)?;
+        let charge = self
+            .ctx
+            .responses
+            .charge(by.sender.party(), response.encoded_len());
+        Ok(charged(Response::new(response), charge))
+    }
+}
+
+/// The service `Turns`: granted here if this node heads the shard of the keys, and otherwise by the
+/// node that does.
+impl KvService {
+    async fn take_in(
+        &self,
+        chain: ChainConfig,
+        header: Header,
+        turn: &Admitted<Command>,
+        span: &KeyRange,
+        by: &Requester,
+    ) -> Result<wire::TurnResponse, Status> {
+        if let Head::At(node) = self.route_to_head(&chain, header.forwarded)? {
+            return self.forwarder.take_turn(node, turn, by).await;
+        }
+        let (shard, mut command) = (chain.shard, turn.clone());
+        self.ctx.rights_of(&by.sender).restrict(&mut command);
+        let (Outcome::Granted(token), rows) = self.execute(shard, None, command, by).await? else {
+            return Err(Status::internal("the head has not granted the turn"));
+        };
+        let span = span.clone();
+        let turn = Turn { span, token };
+        Ok(Granted { turn, rows }.into())
+    }
+}
+
+/// A write of one key, a batch or a transaction.
+pub(crate) struct AdmittedWrite {
+    pub(crate) header: Header,
+    pub(crate) request: Option<RequestId>,
+    pub(crate) command: Admitted<Command>,
+}
+
+impl AdmittedWrite {
+    /// Returns the key whose shard executes the write.
+    pub(super) fn first_key(&self) -> Option<Bytes> {
+        match &*self.command {
+            Command::Write { key, .. } => Some(key.clone()),
+            Command::Transaction(transaction) => Some(transaction.home_key()),
+            other => batch_of(other)?.first_key().cloned(),
+        }
+    }
+}
+
+/// Unary writes and batches: executed here if this node heads the shard of their first key, and
+/// otherwise forwarded to the node that does.
+impl KvService {
+    /// Parses, admits and runs a write.
+    pub(super) fn serve_write<T>(
+        &self,
+        session: Option<wire::SessionRef>,
+        request: Request<T>,
+    ) -> impl Future<Output = Result<Response<wire::WriteResponse>, Status>>
+    where
+        WriteOrBatch: TryFrom<T, Error = ParseError>,
+    {
+        // Outside the future, which would otherwise keep room for the request.
+        let by = Requester::of(&request);
+        let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid);
+        let write = call.and_then(|call| self.admitted_write(call, &by));
+        async move {
+            let (by, write) = (&by, write.as_ref().map_err(Status::clone)?);
+            if session.is_some() {
+                Box::pin(self.check_session_shard(session, write, by)).await?;
+            }
+            if batch_of(&write.command).is_some_and(|batch| !batch.reads.is_empty()) {
+                self.ctx.responses.admit_write(by.sender.party())?;
+            }
+            self.check(write.header.cluster)?;
+            let response = self.write(write, by).await?;
+            let values = response.found.iter().map(|row| row.value.len());
+            let row_bytes = batch_overhead_bytes(response.found.len()) + values.sum::<usize>();
+            let charge = self.ctx.responses.charge(by.sender.party(), row_bytes);
+            Ok(charged(Response::new(response), charge))
+        }
+    }
+
+    /// Admits a write. One that returns the previous value has been parsed into a batch that reads
+    /// its key.
+    fn admitted_write(&self, call: WriteOrBatch, by: &Requester) -> Result<AdmittedWrite, Status> {
+        let (header, request, command) = match call {
+            WriteOrBatch::Write(call) => {
+                let (key, op) = (call.key, call.op);
+                (call.header, call.request, Command::Write { key, op })
+            }
+            WriteOrBatch::Batch(call) => (call.header, call.request, Command::Batch(call.batch)),
+            WriteOrBatch::Transaction(call) => {
+                let command = Command::Transaction(call.transaction);
+                (call.header, call.request, command)
+            }
+        };
+        Ok(AdmittedWrite {
+            header,
+            request,
+            command: self.ctx.admit(&by.sender, command)?,
+        })
+    }
+
+    /// Runs a write at the head of its first key.
+    pub(super) async fn write(
+        &self,
+        write: &AdmittedWrite,
+        by: &Requester,
+    ) -> Result<wire::WriteResponse, Status> {
+        let attempt = |chain: ChainConfig| async move {
+            match self.route_to_head(&chain, write.header.forwarded)? {
+                Head::Here => {
+                    let command = write.command.clone();
+                    self.decide(chain.shard, write.request, command, by).await
+                }
+                Head::At(node) => Box::pin(self.forwarder.write(node, &chain, write, by)).await,
+            }
+        };
+        let key = write.first_key().unwrap_or_default();
+        self.routed(&key, by, attempt).await
     }
 }

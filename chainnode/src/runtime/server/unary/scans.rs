@@ -23,19 +23,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::kv::AdmittedWrite;
 use super::kv::KvService;
 use super::requester::Requester;
 use super::reroute::SplitWait;
-use super::writes::AdmittedWrite;
 use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{SCAN_PAGES_MAX, TIMEOUT_DEFAULT};
 use crate::runtime::read::range::PageShape;
+use crate::runtime::server::ScanKind;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::budget::Charge;
-use crate::runtime::server::scan_permits::ScanKind;
 use crate::runtime::state::audit::Stage;
 use crate::runtime::state::topology::Shard;
 

@@ -11,9 +11,9 @@ use catena_proto::op::Outcome;
 use catena_proto::wire;
 use tonic::Status;
 
+use super::kv::AdmittedWrite;
 use super::kv::{Head, KvService, invalid};
 use super::requester::Requester;
-use super::writes::AdmittedWrite;
 use crate::runtime::base::clock;
 use crate::runtime::server::admit::Admitted;
 use crate::runtime::state::routes::only;

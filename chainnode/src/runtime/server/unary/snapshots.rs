@@ -23,8 +23,8 @@ use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::read::held::HeldSnapshot;
 use crate::runtime::read::range::PageShape;
+use crate::runtime::server::ScanKind;
 use crate::runtime::server::admit::{Admitted, Sender};
-use crate::runtime::server::scan_permits::ScanKind;
 
 /// A snapshot of the ranges that this node serves for one consistent scan.
 pub(super) struct LocalPart {

@@ -1,7 +1,9 @@
 //! A watch that this node serves itself, from the log of the watch's shard and from those of the
 //! shards that had its keys before.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use catena_proto::config::KeyRange;
@@ -11,9 +13,9 @@ use catena_proto::record::Group;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchPosition};
 use catena_proto::{limits, wire};
 use prost::Message;
+use tokio::sync::{Mutex, watch};
 
 use super::logs::{WatchedLog, WatchedLogs};
-use super::wake::changed_in_line;
 use super::{ShardWatch, Subscriber, body};
 use crate::replica::{LogCandidate, LogSearch, Replica, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
@@ -283,10 +285,33 @@ fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refu
     }
 }
 
+// The wait of a shard's watches for its next commit.
+//
+// If a commit woke a thousand tasks at once, its own response would wait behind them. So only the
+// first watch in a line waits for the commit, and each wakes the next when it leaves.
+
+/// Waits until `moved` has a value that it has not seen. All its waiters must use the same `line`.
+pub(super) async fn changed_in_line<T>(line: &Mutex<()>, moved: &mut watch::Receiver<T>) {
+    // Checked after joining the line, because a watch ahead may have seen a newer value already.
+    let has_missed = poll_fn(|_| match moved.has_changed() {
+        Ok(false) => Poll::Pending,
+        _ => Poll::Ready(()),
+    });
+    let _first = tokio::select! {
+        biased;
+        first = line.lock() => first,
+        () = has_missed => return,
+    };
+    // The caller polls its replica in either case.
+    let _ = moved.changed().await;
+}
+
 #[cfg(test)]
 mod tests {
     use catena_proto::call::Header;
     use catena_proto::watch::WatchFrom;
+    use futures::stream::FuturesUnordered;
+    use futures::{FutureExt, StreamExt};
 
     use super::super::can_fail_over;
     use super::*;
@@ -322,5 +347,17 @@ mod tests {
         assert!(refusal.message.contains("upgrade"), "{refusal}");
         call.appends_known = true;
         assert_eq!(check_client_support(&call, &append), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn every_watch_wakes_and_one_that_has_missed_a_commit_does_not_wait() {
+        let (line, (commits, mut behind)) = (Mutex::default(), watch::channel(0));
+        commits.send_replace(1);
+        let wait = |_| async { changed_in_line(&line, &mut commits.subscribe()).await };
+        let mut waiting: FuturesUnordered<_> = (0..10).map(wait).collect();
+        assert!(futures::poll!(waiting.next()).is_pending());
+        assert!(changed_in_line(&line, &mut behind).now_or_never().is_some());
+        commits.send_replace(2);
+        assert_eq!(waiting.count().await, 10);
     }
 }

@@ -4,28 +4,29 @@
 //! session slot. Request results are therefore persisted per batch, not per request.
 
 mod chunks;
-mod dependencies;
 mod merges;
-mod newest_rows;
 mod session_rows;
-mod splits;
 mod steps;
 mod wipes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_backup::is_forgotten;
 use catena_composite::DATABASE_ROWS;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use catena_proto::time::Mono;
 use chunks::HeldChunks;
-use newest_rows::NewestRows;
+use foldhash::fast::FixedState;
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry;
 use session_rows::SessionRows;
-pub(crate) use wipes::Wipe;
 
 use super::Storage;
 use super::backlog::{ApplyBacklog, BacklogShare};
@@ -33,16 +34,20 @@ use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use super::staged_files::StagedFiles;
-use crate::engine::{Batch, EngineError, Progress, RowChange, StoredRow, index_gc};
-use crate::replica::{
-    Apply, Input, {self},
+use crate::engine::{
+    Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, index_gc,
 };
+use crate::replica::{self, Apply, Input};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
+pub(crate) use wipes::Wipe;
+
+/// One batch in this many looks for expired dependencies, which reads all of them.
+const BATCHES_PER_SEARCH: u64 = 64;
 
 /// One unit of work for the engine.
 #[derive(Debug)]
@@ -505,5 +510,167 @@ impl ApplyThread {
         }
         self.notify_driver();
         Ok(())
+    }
+}
+
+/// Returns true for the batches that search. The position is mixed, because batches of equal size
+/// could otherwise miss every multiple.
+const fn is_due(applied: Seq) -> bool {
+    applied.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) <= u64::MAX / BATCHES_PER_SEARCH
+}
+
+/// Keeps a replica's dependencies (T13) from growing with the number of merges.
+///
+/// A restore must reach the positions that a copy depends on. Once the config has forgotten a
+/// retired shard, a restore refuses to end within that shard's log, so no dependency has to prevent
+/// that.
+impl ApplyThread {
+    /// Returns the removals for the batch of `shard` that ends at `applied`.
+    fn expired_dependencies(
+        &self,
+        shard: ShardId,
+        applied: Seq,
+    ) -> Result<Vec<SessionRowChange>, EngineError> {
+        let config = is_due(applied).then(|| self.topology.config());
+        let Some(config) = config.filter(|config| !config.retired.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let is_forgotten = is_forgotten(&config);
+        // Those who need the dependencies report their corruption.
+        let held = self.storage.engine.view()?.dependencies(shard);
+        let named = held.into_iter().flatten().map(|position| position.shard);
+        let expired = named.filter(|named| is_forgotten(*named));
+        Ok(expired.map(SessionRowChange::DependencyExpired).collect())
+    }
+}
+
+/// The apply thread's part of a split: the engine batch that creates the child (rule P4), and the
+/// removal of rows that a replica has ceded (P5).
+impl ApplyThread {
+    /// Applies the split record of `parent`, from which `child` continues with `range`.
+    fn apply_split(
+        &mut self,
+        parent: ShardId,
+        record: &Group,
+        child: ShardId,
+        range: &KeyRange,
+    ) -> Result<(), EngineError> {
+        let mut progress = self.progress.get(&parent).cloned().unwrap_or_default();
+        (progress.applied, progress.applied_origin) = (record.last, Some(record.origin));
+        for view in record.views() {
+            progress.log_time = progress.log_time.max(view.header.at);
+        }
+        let batch = Batch {
+            progress: progress.clone(),
+            ..Batch::default()
+        };
+        self.storage.engine.split(parent, batch, child, range)?;
+        self.unflushed_bytes += record.weight();
+        self.flushed.insert(child, Seq::ZERO);
+        for shard in [parent, child] {
+            self.progress.insert(shard, progress.clone());
+            self.queue_applied(shard, record.last);
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that the wipe of a replica with the range `own` removes, and drops them from
+    /// the chunks that wait for disk space.
+    ///
+    /// After a split they reach up to the next local replica. Any rows in between were ceded, and
+    /// no other replica would ever remove them.
+    fn range_to_wipe(&mut self, own: KeyRange) -> Result<KeyRange, EngineError> {
+        // P8: an orphan without keys has the first key of the replica that took its rows.
+        if own.is_empty() || self.topology.config().parents.is_empty() {
+            return Ok(own);
+        }
+        let shards = self.topology.shards.read();
+        let starts = shards.values().filter_map(|shard| {
+            let replica = shard.replica.read();
+            let start = replica.newest_config().map(|c| c.range.start.clone());
+            replica.ownership().may_have_rows().then_some(start)
+        });
+        // A replica without a config may have rows anywhere.
+        let Some(starts) = starts.collect::<Option<Vec<_>>>() else {
+            return Ok(own);
+        };
+        let range = KeyRange {
+            end: starts.into_iter().filter(|start| *start > own.start).min(),
+            ..own
+        };
+        drop(shards);
+        self.wipe_waiting(&range)?;
+        Ok(range)
+    }
+}
+
+/// Row changes, at most one per key. They stay in log order, which is the order of their bytes in
+/// memory; the hash table holds only indexes.
+#[derive(Default)]
+pub(crate) struct NewestRows {
+    rows: Vec<RowChange>,
+    index: HashTable<Slot>,
+}
+
+/// A row's index, with its hash, so that the table grows without reading the keys again.
+struct Slot {
+    at: u32,
+    hash: u32,
+}
+
+impl NewestRows {
+    pub(crate) fn with_capacity(rows: usize) -> Self {
+        Self {
+            rows: Vec::with_capacity(rows),
+            index: HashTable::with_capacity(rows),
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut RowChange> {
+        let is_same = |slot: &Slot| self.rows[slot.at as usize].key == key;
+        let slot = self.index.find(widen(hash(key)), is_same)?;
+        Some(&mut self.rows[slot.at as usize])
+    }
+
+    pub(crate) fn set(&mut self, change: RowChange) {
+        let (at, hash) = (self.rows.len() as u32, hash(&change.key));
+        let is_same =
+            |slot: &Slot| slot.hash == hash && self.rows[slot.at as usize].key == change.key;
+        match self
+            .index
+            .entry(widen(hash), is_same, |slot| widen(slot.hash))
+        {
+            Entry::Occupied(entry) => self.rows[entry.get().at as usize] = change,
+            Entry::Vacant(entry) => {
+                entry.insert(Slot { at, hash });
+                self.rows.push(change);
+            }
+        }
+    }
+
+    pub(crate) fn into_rows(self) -> Vec<RowChange> {
+        self.rows
+    }
+}
+
+fn hash(key: &[u8]) -> u32 {
+    FixedState::default().hash_one(key) as u32
+}
+
+/// The table uses the lowest and the highest bits of a hash.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << u32::BITS | u64::from(hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_of_any_size_search_now_and_then() {
+        for size in [1, 2, 64, 1000, 4096] {
+            let due = (0..6400).filter(|no| is_due(Seq::new(1 + no * size)));
+            assert!((50..200).contains(&due.count()), "{size}");
+        }
     }
 }

@@ -1,28 +1,32 @@
 //! A node's port for Redis clients: connection limits, TLS and credentials. It parses no command,
 //! and knows of the protocol only how to refuse a connection.
 
-mod connection;
-mod login;
-
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use catena_proto::access::Rule;
-use catena_security::{Port, Presented, Security, TlsMode};
+use catena_proto::errors::{Reason, Refusal};
+use catena_security::{AuthMode, Caller, Port, Presented, Security, TlsMode};
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpListener;
 use tonic::codegen::http::HeaderMap;
 use tonic::transport::server::Connected;
 
-pub use self::connection::RespConnection;
-pub use self::login::Login;
+use crate::accept::connection::{Connection, ConnectionInfo};
 use crate::accept::handshake::{Handshakes, TLS_FIRST_BYTE};
 use crate::accept::listener::Listener;
 use crate::accept::pool::Pool;
 use crate::accept::socket::Socket;
+use crate::server::revocation::changes;
 use crate::server::wrong_port::{GRPC_OPENING, refuse_grpc};
 
 /// TCP keepalive is the only way to find a dead client, because a server may not ping. It frees the
@@ -153,4 +157,162 @@ async fn refuse<T>(mut stream: impl AsyncRead + AsyncWrite + Unpin, error: &str)
     let mut sink = tokio::io::sink();
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut input, &mut sink)).await;
     None
+}
+
+/// An admitted connection of a Redis client. A writer must flush.
+pub struct RespConnection {
+    connection: Connection,
+    /// Wakes the connection after a change of the table; `None` unless authorization is enforced.
+    /// Nothing else would, because the protocol has no pings.
+    changes: Option<BoxStream<'static, ()>>,
+}
+
+impl RespConnection {
+    fn new(connection: Connection, security: &Security) -> Self {
+        Self {
+            connection,
+            changes: (security.auth() == AuthMode::Enforce).then(|| changes(security)),
+        }
+    }
+
+    /// Returns true if the input starts with `prefix`; see [`Connection::poll_starts_with`].
+    async fn starts_with(&mut self, prefix: &[u8]) -> io::Result<bool> {
+        poll_fn(|context| {
+            self.poll(context, |mut stream, context| {
+                stream.poll_starts_with(context, prefix)
+            })
+        })
+        .await
+    }
+
+    /// Polls the connection. While it waits, each change of the table checks its credentials.
+    fn poll<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        mut poll: impl FnMut(Pin<&mut Connection>, &mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        loop {
+            let polled = poll(Pin::new(&mut self.connection), context);
+            let changes = self.changes.as_mut().filter(|_| polled.is_pending());
+            if changes
+                .is_none_or(|changes| changes.poll_next_unpin(context) != Poll::Ready(Some(())))
+            {
+                return polled;
+            }
+            self.connection.check_revocation();
+        }
+    }
+}
+
+impl fmt::Debug for RespConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.connection.fmt(f)
+    }
+}
+
+// Without `inline(never)`, the binary's unoptimized crate could compile its own copy of these.
+impl AsyncRead for RespConnection {
+    #[inline(never)]
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.poll(context, |stream, context| stream.poll_read(context, into))
+    }
+}
+
+impl AsyncWrite for RespConnection {
+    #[inline(never)]
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll(context, |stream, context| stream.poll_write(context, bytes))
+    }
+
+    #[inline(never)]
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll(context, |stream, context| stream.poll_flush(context))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll(context, |stream, context| stream.poll_shutdown(context))
+    }
+}
+
+/// The credentials of one connection: its certificate, or the token that it sent last.
+#[derive(Debug)]
+pub struct Login {
+    security: Security,
+    connection: ConnectionInfo,
+    caller: Caller,
+    /// The reason why `caller` is refused, if it is.
+    refusal: Option<Refusal>,
+    /// The revision at which `caller` was checked.
+    checked_at: Option<u64>,
+}
+
+impl Login {
+    fn new(security: &Security, connection: ConnectionInfo) -> Self {
+        Self {
+            caller: security.caller_of_handshake(&connection.presented),
+            security: security.clone(),
+            connection,
+            refusal: None,
+            checked_at: None,
+        }
+    }
+
+    /// Replaces the credentials with a token, which takes precedence over a certificate.
+    ///
+    /// # Errors
+    /// The refusal to send. The previous credentials stay.
+    pub fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Refusal> {
+        if self.connection.presented == Presented::Plaintext {
+            let why = "a password is accepted only over TLS, unless the node has \
+                       `plaintext_passwords`: connect with TLS, and replace this password";
+            return Err(Refusal::new(Reason::Unauthenticated, why));
+        }
+        self.caller = self.security.admit_password(user, password)?;
+        self.checked_at = None;
+        self.check().map_err(Refusal::clone)
+    }
+
+    /// Forgets the token. Its revocation still closes the connection.
+    pub fn reset(&mut self) {
+        let presented = &self.connection.presented;
+        self.caller = self.security.caller_of_handshake(presented);
+        self.checked_at = None;
+    }
+
+    /// Checks the credentials, and updates [`Login::caller`]. It costs one atomic load unless the
+    /// table has changed.
+    ///
+    /// # Errors
+    /// The reason to refuse commands. [`Login::record_refusal`] counts it.
+    #[inline(never)]
+    pub fn check(&mut self) -> Result<(), &Refusal> {
+        // Read before the check, so that a change during the check is not missed.
+        let revision = self.security.revision();
+        if self.checked_at.replace(revision) != Some(revision) {
+            self.refusal = self.caller.renew().map(|new| self.caller = new).err();
+            if self.refusal.is_none() && self.caller.identity().is_some() {
+                self.connection.mark_authenticated(&self.caller, revision);
+            }
+        }
+        self.refusal.as_ref().map_or(Ok(()), Err)
+    }
+
+    /// Returns the caller as of the last check.
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Counts and logs that a command was refused for the connection's credentials.
+    pub fn record_refusal(&self) {
+        let _ = self.caller.recheck();
+    }
 }

@@ -1,7 +1,6 @@
 //! The commands for lists: their arguments, replies and events. [`list`] has the stored form.
 
 mod list;
-mod position;
 #[cfg(test)]
 mod tests;
 

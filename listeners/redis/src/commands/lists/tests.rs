@@ -64,7 +64,7 @@ fn an_element_that_stays_is_moved_over_the_gaps_behind_it() {
         }
         assert_eq!(list.values(0..list.len()), ["1000", "older", "old"]);
     });
-    assert!(position::position(&names[2]) - position::position(&names[0]) < 300);
+    assert!(list::position(&names[2]) - list::position(&names[0]) < 300);
 }
 
 #[test]

@@ -1,9 +1,7 @@
 //! The commands for sorted sets.
 
 mod add;
-mod algebra;
 mod entry;
-mod pops;
 mod ranges;
 mod selection;
 #[cfg(test)]
@@ -12,28 +10,34 @@ mod tests;
 use bytes::Bytes;
 
 pub(super) use self::add::increments;
-use self::algebra::{Output, combine, store_keys};
-use self::entry::{Entry, INDEX};
+use self::entry::{Entry, INDEX, remove_ranks, sorted};
 pub(super) use self::entry::{by_rank, decode_score, unindex};
-use self::pops::{blocking_pop, bzmpop, pop, zmpop};
 use self::ranges::{count, range_by, remove, zrange, zrangestore};
 use self::selection::By;
 use super::Effect::{Read, Update};
 use super::Handler::Data;
 use super::arguments::counted_keys;
 use super::members::algebra::Operation::{Difference, Intersection, Union};
-use super::members::{self, MEMBERS, name_of, random, scan::scan};
+use super::members::scan::scan;
+use super::members::{self, MEMBERS, name_of, random};
 use super::table::spec;
 use super::{Keys, Outcome, Spec};
 use crate::collection::Direction::{self, Backward, Forward};
-use crate::collection::Kind::SortedSet;
+use crate::collection::Kind::{self, SortedSet};
 use crate::collection::Span;
+use crate::commands::arguments::{MultiPop, pop_count};
+use crate::commands::members::algebra::{Aggregate, Combination, Operation, parse_limit};
+use crate::commands::members::{member_of, notify_removal};
+use crate::commands::numbers::{integer, parse_double, timeout};
+use crate::commands::{syntax_error, word};
+use crate::keyspace::key_of;
 use crate::lua::number::format_double;
 use crate::reply::Reply;
 use crate::transaction::Buffer;
 
 const COUNTED: Keys = Keys::Found(counted_keys::<1>);
 const STORED: Keys = Keys::Found(store_keys);
+const ENDS: [&str; 2] = ["min", "max"];
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -119,4 +123,163 @@ fn zscan(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
         let words = |entry: Entry| [entry.member, format_double(entry.score).into()];
         entries.into_iter().flat_map(words).collect()
     })
+}
+
+/// The use that a command makes of its result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Output {
+    Members,
+    Count,
+    Store,
+}
+
+/// Returns the positions of the destination and of the inputs.
+fn store_keys(args: &[Bytes]) -> Vec<usize> {
+    std::iter::once(1).chain(counted_keys::<2>(args)).collect()
+}
+
+fn combine(
+    buffer: &mut Buffer<'_>,
+    args: &[Bytes],
+    operation: Operation,
+    output: Output,
+) -> Outcome {
+    let count_at = if output == Output::Store { 2 } else { 1 };
+    let Ok(count @ 1..) = usize::try_from(integer(&args[count_at])?) else {
+        let name = word(&args[0]);
+        return Err(Reply::error(format!(
+            "ERR at least 1 input key is needed for '{name}' command"
+        )));
+    };
+    let (rows, mut options) = args[count_at + 1..]
+        .split_at_checked(count)
+        .ok_or_else(syntax_error)?;
+    let mut combination = Combination::new(buffer, rows, Kind::SortedSet)?;
+    let combines_scores = operation != Operation::Difference && output != Output::Count;
+    let mut with_scores = false;
+    while let [option, rest @ ..] = options {
+        options = match (word(option).as_str(), rest) {
+            ("weights", _) if combines_scores && rest.len() >= count => {
+                for (input, weight) in combination.inputs.iter_mut().zip(rest) {
+                    input.weight = parse_double(weight)
+                        .ok_or_else(|| Reply::error("ERR weight value is not a float"))?;
+                }
+                &rest[count..]
+            }
+            ("aggregate", [name, rest @ ..]) if combines_scores => {
+                combination.aggregate = parse_aggregate(name)?;
+                rest
+            }
+            ("withscores", _) if output == Output::Members => {
+                with_scores = true;
+                rest
+            }
+            ("limit", [limit, rest @ ..]) if output == Output::Count => {
+                combination.set_limit(parse_limit(limit)?);
+                rest
+            }
+            _ => return Err(syntax_error()),
+        };
+    }
+    let result = combination.run(buffer, operation)?.into_iter();
+    let entries = result.map(|(name, score)| Entry {
+        member: member_of(&name),
+        score,
+    });
+    match output {
+        Output::Count => Ok(Reply::count(entries.len())),
+        Output::Members => Ok(entries_reply(sorted(entries.collect()), with_scores)),
+        Output::Store => {
+            let event = match operation {
+                Operation::Union => "zunionstore",
+                Operation::Intersection => "zinterstore",
+                Operation::Difference => "zdiffstore",
+            };
+            store(buffer, &args[1], event, &Vec::from_iter(entries))
+        }
+    }
+}
+
+fn parse_aggregate(name: &[u8]) -> Result<Aggregate, Reply> {
+    match word(name).as_str() {
+        "sum" => Ok(Aggregate::Sum),
+        "min" => Ok(Aggregate::Min),
+        "max" => Ok(Aggregate::Max),
+        _ => Err(syntax_error()),
+    }
+}
+
+/// Pops from the first of the rows that has entries. Returns its key, and the entries.
+fn take(buffer: &mut Buffer<'_>, pop: &MultiPop<'_>) -> Result<Option<(Reply, Vec<Entry>)>, Reply> {
+    for row in pop.rows {
+        let mut set = buffer.collection(row, SortedSet)?;
+        let count = pop.count.min(set.len(MEMBERS));
+        if count > 0 {
+            let entries = by_rank(&mut set, 0..count, pop.direction);
+            remove_ranks(&mut set, 0..count, pop.direction);
+            drop(set);
+            let event = match pop.direction {
+                Direction::Forward => "zpopmin",
+                Direction::Backward => "zpopmax",
+            };
+            notify_removal(buffer, SortedSet, event, row);
+            return Ok(Some((Reply::Bulk(key_of(row)), entries)));
+        }
+    }
+    Ok(None)
+}
+
+fn flat_reply(key: Option<Reply>, entries: Vec<Entry>) -> Reply {
+    let entries = entries.into_iter().flat_map(Entry::into_replies);
+    Reply::Array(key.into_iter().chain(entries).collect())
+}
+
+fn nested_reply((key, entries): (Reply, Vec<Entry>)) -> Reply {
+    let pairs = entries
+        .into_iter()
+        .map(|entry| Reply::Array(entry.into_replies().into()));
+    Reply::Array(vec![key, Reply::Array(pairs.collect())])
+}
+
+/// `ZPOPMIN` and `ZPOPMAX`.
+fn pop(buffer: &mut Buffer<'_>, args: &[Bytes], direction: Direction) -> Outcome {
+    let count = pop_count(args)?;
+    let pop = MultiPop {
+        rows: &args[1..2],
+        direction,
+        count: count.unwrap_or(1),
+    };
+    let entries = take(buffer, &pop)?
+        .map(|(_, entries)| entries)
+        .unwrap_or_default();
+    Ok(match count {
+        Some(_) => entries_reply(entries, true),
+        None => flat_reply(None, entries),
+    })
+}
+
+/// `BZPOPMIN` and `BZPOPMAX`.
+fn blocking_pop(buffer: &mut Buffer<'_>, args: &[Bytes], direction: Direction) -> Outcome {
+    let last = args.len() - 1;
+    let (rows, timeout) = (&args[1..last], timeout(&args[last])?);
+    let pop = MultiPop {
+        rows,
+        direction,
+        count: 1,
+    };
+    Ok(match take(buffer, &pop)? {
+        Some((key, entries)) => flat_reply(Some(key), entries),
+        None => Reply::blocked_pop(SortedSet, rows, timeout),
+    })
+}
+
+fn zmpop(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
+    let pop = MultiPop::parse(&args[1..], ENDS)?;
+    Ok(take(buffer, &pop)?.map_or(Reply::NullArray, nested_reply))
+}
+
+fn bzmpop(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
+    let (pop, timeout) = (MultiPop::parse(&args[2..], ENDS)?, timeout(&args[1])?);
+    let blocked = || Reply::blocked_pop(SortedSet, pop.rows, timeout);
+    Ok(take(buffer, &pop)?.map_or_else(blocked, nested_reply))
 }

@@ -15,8 +15,8 @@ use super::{Attempt, Transaction};
 use crate::generations::Build;
 use crate::limits::{GROUP_OPS_MAX, LONG_RETRY_TIMEOUT, SETTLE_TIMEOUT};
 use crate::reply::Reply;
+use crate::store::Shards;
 use crate::store::failure::Failure;
-use crate::store::shards::Shards;
 use crate::transaction::{Run, Unit};
 
 impl Transaction<'_> {

@@ -2,47 +2,52 @@
 
 mod commit;
 mod contention;
-mod direct;
 mod patient;
-mod pin;
-mod room;
 mod run;
 mod stage;
-mod stamps;
 mod step;
 mod suspend;
-mod turn;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Cause, Client, Error, Reserve};
+use catena_client::{Cause, Claim, Client, Contender, Error, KeyRange, Reserve, Seq, Turn, stamp};
 use catena_composite::MESSAGE_PREFIX;
 use catena_proto::transaction::SHARDS_AT_LEVEL_4_MAX;
-use tokio::time::Instant;
+use catena_proto::turn::is_stamp;
+use futures::StreamExt;
+use tokio::time::{Instant, timeout_at};
 
 use self::contention::Contention;
 pub(super) use self::patient::LongCommits;
-use self::pin::Tears;
 use self::step::{Progress, Rerun, Room, Step};
 use self::suspend::Discovery;
 use super::failure::Failure;
 use super::load::{Loader, patiently};
 use super::time_limit::{GRACE, TimeLimit};
 use super::{Executor, random};
-use crate::collection::Refusal;
-use crate::commands::{Cancellation, quoted};
+use crate::collection::{Refusal, successor};
+use crate::commands::{Cancellation, Effect, quoted};
+use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
 use crate::reply::Reply;
 use crate::transaction::events::is_notification_row;
-use crate::transaction::{
-    Rows, Run, Space, Unit, Void, {self},
-};
+use crate::transaction::{self, Rows, Run, Space, Unit, Void};
 
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The size of a group from which a quota or a reserve that is not yet full may refuse it.
 const OVERSHOOT_BYTES_MIN: usize = 64 << 10;
+/// Torn reads from which a reader pins. One more try is much cheaper, and mostly enough.
+const TEARS_OF_READERS: u32 = 3;
+/// The time after which it pins sooner, because further tries are no longer cheap.
+const SHORT_READ_MAX: Duration = Duration::from_millis(20);
+/// Torn reads for each of which a writer pins once. It may be the script of a user who only reads.
+const TEARS_OF_WRITERS: u32 = 3;
+/// Conflicts after which increments of one row take a turn. Before, they try a native increment,
+/// which can share a commit with those of other nodes.
+const CONFLICTS_OF_INCREMENTS: u32 = 2;
 
 /// The state that a transaction inherits from the previous one in its lane.
 #[derive(Debug, Default)]
@@ -489,4 +494,249 @@ fn reading<T>(
     reads: impl Future<Output = Result<T, Failure>>,
 ) -> impl Future<Output = Result<T, Failure>> {
     patiently(is_impatient, limit.run(Error::Failed, reads))
+}
+
+/// The torn reads of one transaction.
+struct Tears {
+    count: u32,
+    /// The headers that have changed. The user has read each of them.
+    keys: BTreeSet<Bytes>,
+    contender: Contender,
+    pin: Option<Turn>,
+}
+
+/// The progress of a transaction whose collections change while it reads their elements.
+///
+/// A writer takes its turn, as after a conflict. A reader *pins* the headers instead: the listener
+/// takes a turn on them in its own name, because a user's turn holds only keys that the user may
+/// write. A pin delivers no rows, and no result depends on it.
+impl Transaction<'_> {
+    /// Prepares the next attempt, after the header `key` has changed during a read of its elements.
+    async fn on_torn(&mut self, key: Bytes) {
+        self.loader.clear();
+        self.contention.release_turn();
+        self.unpin();
+        let (work, since) = (self.contention.work(), self.limit.since);
+        let tears = self.tears.get_or_insert_with(|| {
+            Box::new(Tears {
+                count: 0,
+                keys: BTreeSet::new(),
+                contender: Contender::new(since).no_wait(),
+                pin: None,
+            })
+        });
+        tears.count += 1;
+        tears.keys.insert(key);
+        if self.units[..self.count].iter().all(Unit::is_read) {
+            if tears.count < TEARS_OF_READERS && work < SHORT_READ_MAX {
+                return;
+            }
+        } else if !tears.count.is_multiple_of(TEARS_OF_WRITERS) {
+            let claim = Claim {
+                writes: tears.keys.clone(),
+                reads: tears.keys.clone(),
+                ranges: Vec::new(),
+            };
+            self.contention.on_batch_failed(claim, work);
+            return self.contention.on_conflict();
+        }
+        // The grant of a range waits until the earlier writes are committed.
+        let range = |key: &Bytes| KeyRange {
+            start: key.clone(),
+            end: Some(successor(key)),
+        };
+        let claim = Claim {
+            ranges: tears.keys.iter().map(range).collect(),
+            ..Claim::default()
+        };
+        if let Ok(listener) = self.executor.resources.internal.client().await {
+            let deadline = self.limit.deadline().max(Instant::now() + GRACE);
+            tears.pin = tears
+                .contender
+                .take_turn(listener, &claim, work, deadline)
+                .await;
+        }
+        self.contention.restart_work();
+    }
+
+    fn is_pinned(&self) -> bool {
+        self.tears.as_ref().is_some_and(|tears| tears.pin.is_some())
+    }
+
+    fn unpin(&mut self) {
+        if let Some(tears) = &mut self.tears {
+            tears.pin = None;
+        }
+    }
+}
+
+/// Returns the reserve that the units of both `one` and `other` may use.
+const fn stricter(one: Reserve, other: Reserve) -> Reserve {
+    match (one, other) {
+        (Reserve::Growing, _) | (_, Reserve::Growing) => Reserve::Growing,
+        (Reserve::Taking(one), Reserve::Taking(other)) => Reserve::Taking(one + other),
+        (Reserve::Freeing, reserve) | (reserve, Reserve::Freeing) => reserve,
+    }
+}
+
+/// The reserve that a transaction asks for after a refusal for space, and the units that get none.
+impl Transaction<'_> {
+    /// Returns the positions of the units that the last run has made write.
+    fn writers(&self) -> impl Iterator<Item = usize> {
+        (0..self.space.len()).filter(|at| self.space[*at].has_written)
+    }
+
+    fn reserve_of(&self, at: usize) -> Option<Reserve> {
+        let space = &self.space[at];
+        match (&self.units[at], space.reserve()) {
+            // Together with its pop, it adds nothing.
+            (Unit::Call(call), _) if call.is_put_back => Some(Reserve::Freeing),
+            // A disk frees nothing before a compaction. Consumers would otherwise empty their queues
+            // while they can write nothing down, and a put-back would find no room.
+            (Unit::Call(call), Some(Reserve::Freeing)) if call.may_block() => {
+                Some(Reserve::Taking(space.freed_bytes()))
+            }
+            (_, reserve) => reserve,
+        }
+    }
+
+    /// Returns the reserve that all writers of the last run may use, if there is one.
+    fn common_reserve(&self) -> Option<Reserve> {
+        let reserves = self.writers().map(|at| self.reserve_of(at));
+        reserves.reduce(|one, other| Some(stricter(one?, other?)))?
+    }
+
+    fn next_room(&self) -> Option<Room> {
+        if self.room == Room::Ordinary && self.common_reserve().is_some() {
+            return Some(Room::Reserve);
+        }
+        // A notification must not keep a command from freeing space.
+        let may_free = matches!(&self.space[..], [space] if !space.adds_data());
+        Some(Room::WithoutNotifications)
+            .filter(|room| may_free && self.has_notifications && self.room < *room)
+    }
+
+    /// Returns the positions of the units that add data which `failure` refuses, and that have no
+    /// further reserve.
+    fn refused_units(&self, failure: &Failure) -> Vec<usize> {
+        let Some(prefix) = failure.full_prefix() else {
+            return Vec::new();
+        };
+        let is_refused = |at: &usize| {
+            let (space, reserve) = (&self.space[*at], self.reserve_of(*at));
+            let lacks_reserve = reserve.is_none() || reserve == self.reserve;
+            (lacks_reserve && space.adds_data_to(&prefix)) || space.moves_into(&prefix)
+        };
+        self.writers().filter(is_refused).collect()
+    }
+
+    /// Replaces each unit that adds refused data with its error reply.
+    fn fail_writers(&mut self, failure: &Failure) {
+        for at in self.refused_units(failure) {
+            self.units[at] = Unit::Ready(self.executor.fail(&self.units[at], failure));
+        }
+    }
+}
+
+/// The `EXEC` blocks of a group whose watched, missing keys have lost their stamps.
+impl Transaction<'_> {
+    /// Gives a null reply to each block that watches a key with a stamp which has ended.
+    fn abort_watchers(&mut self, ended: &(Bytes, Option<Seq>)) {
+        for unit in &mut self.units[..self.count] {
+            if matches!(unit, Unit::Exec(exec) if exec.watched.contains(ended)) {
+                *unit = Unit::Ready(Reply::NullArray);
+            }
+        }
+    }
+
+    /// Compares the group's stamps with those of the heads. A failover ends all stamps, and a failed
+    /// batch names only one, so each would cost a commit. The next batch finds any that this misses.
+    async fn check_stamps(&mut self) {
+        let mut stamps = BTreeSet::new();
+        for unit in &self.units[..self.count] {
+            if let Unit::Exec(exec) = unit {
+                let watched = exec.watched.iter();
+                stamps.extend(
+                    watched
+                        .filter(|(_, version)| version.is_some_and(is_stamp))
+                        .cloned(),
+                );
+            }
+        }
+        let (client, until) = (self.client, Instant::now() + PATIENCE);
+        let check = |(row, old): (Bytes, _)| async move { (stamp(client, &row).await, (row, old)) };
+        let checks = futures::stream::iter(stamps).map(check);
+        let mut checks = checks.buffer_unordered(CONCURRENT_READS_MAX);
+        while let Ok(Some((current, watched))) = timeout_at(until, checks.next()).await {
+            // A failed request does not show that the key has changed, so it aborts nothing.
+            if current.is_ok_and(|current| current != watched.1) {
+                self.abort_watchers(&watched);
+            }
+        }
+    }
+}
+
+/// The start of an attempt on contended rows: its turn at the head, which delivers those rows.
+impl Transaction<'_> {
+    fn should_take_turn(&self) -> bool {
+        if !self.contention.may_request_turn() || self.is_pinned() {
+            return false;
+        }
+        let units = &self.units[..self.count];
+        let is_increment = |unit: &Unit| {
+            matches!(unit, Unit::Call(call) if call.increment().is_some())
+                && unit.first_row() == units[0].first_row()
+        };
+        match self.contention.conflicts() {
+            // A turn holds up other writers, and most transactions never meet one.
+            0 if !self.contention.expects_rivals() => false,
+            // Overwrites cannot conflict.
+            0 if units.iter().all(Unit::is_overwrite) => false,
+            ..CONFLICTS_OF_INCREMENTS => !units.iter().all(is_increment),
+            _ => true,
+        }
+    }
+
+    /// Waits for a turn on the rows that the units name, and on those of the batch that failed.
+    async fn take_turn(&mut self) -> Result<(), Failure> {
+        let units = &self.units[..self.count];
+        let add_named_rows = |claim: &mut Claim| {
+            for unit in units {
+                unit.visit_rows(&mut |row, effect| {
+                    if effect != Effect::Read {
+                        claim.writes.insert(row.clone());
+                    }
+                    if effect != Effect::Overwrite {
+                        claim.reads.insert(row.clone());
+                    }
+                });
+            }
+        };
+        let deadline = self.limit.deadline().max(Instant::now() + GRACE);
+        let request = self
+            .contention
+            .request_turn(self.client, deadline, add_named_rows);
+        let has_met_rival = match request.await {
+            Some(turn) => self.loader.replace_by(turn)?,
+            None => {
+                // The rows are as old as the wait, and the next conflict asks again.
+                self.loader.clear();
+                false
+            }
+        };
+        self.contention.on_turn_requested(has_met_rival);
+        Ok(())
+    }
+
+    /// Reads the exact TTLs of rows. In a turn, each shard gets its own batch: one across shards
+    /// would take locks, and wait for that very turn.
+    async fn load_ttls(&mut self, rows: &[Bytes]) -> Result<(), Failure> {
+        let (store, has_turn) = (&self.executor.store, self.contention.has_turn());
+        let is_together =
+            |one: &Bytes, next: &Bytes| !has_turn || store.locate(one) == store.locate(next);
+        for rows in Vec::from_iter(rows.chunk_by(is_together)) {
+            self.loader.load_from_head(rows).await?;
+        }
+        Ok(())
+    }
 }

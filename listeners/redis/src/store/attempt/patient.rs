@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::{Attempt, Transaction};
 use crate::commands::Cancellation;
 use crate::generations::Build;
+use crate::store::Shards;
 use crate::store::failure::Failure;
-use crate::store::shards::Shards;
 use crate::store::time_limit::GRACE;
 use crate::transaction::{Run, Unit};
 

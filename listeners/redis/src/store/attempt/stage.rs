@@ -12,7 +12,7 @@ use super::{Transaction, reading};
 use crate::collection::{Direction, NewGeneration, Page, Revision, Staging, Storage, successor};
 use crate::generations::Build;
 use crate::limits::{LONG_WORK_MAX, RETRY_TIMEOUT};
-use crate::store::builds::FENCE_TTL;
+use crate::store::FENCE_TTL;
 use crate::store::elements::{ElementRows, Usage};
 use crate::store::failure::Failure;
 use crate::store::now_us;
