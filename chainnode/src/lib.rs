@@ -6,32 +6,31 @@
 //! | [`node_log`] | the write-ahead log that all replicas of a node share |
 //! | [`engine`] | storage engines for the applied state |
 //! | [`control`] | acceptance of configs, settings and peer processes |
-//! | [`repair`] | anti-entropy decisions and rate limits for state transfer |
+//! | `transfer` | state transfers: their slots, pace and files |
+//! | `scrub` | finding and repairing corrupt or divergent rows |
 //! | `history` | finding the records from before a node joined a chain, for watches |
-//! | `quota` | accounting for the quotas of prefixes and users |
-//! | `eviction` | the choice of the keys that a prefix over its quota deletes |
-//! | `space` | disk space policy |
+//! | `space` | the disk and its reserve, quotas, and eviction |
 //! | [`runtime`] | threads, tasks, files, sockets and the clock |
 //! | `sim` | deterministic simulation harness (feature `sim`) |
 //!
-//! Only `engine` and `runtime` do I/O. See `docs/internals/architecture.md`.
+//! Only `engine` and the modules named `runtime` do I/O. A feature has its own `runtime`, beside its
+//! decisions. See `docs/internals/architecture.md`.
 
 pub mod control;
 pub mod engine;
-mod eviction;
 mod history;
 pub mod node_log;
-mod quota;
-pub mod repair;
 pub mod replica;
 #[allow(
     clippy::disallowed_methods,
     reason = "the runtime owns threads, tasks, files, sockets and the clock"
 )]
 pub mod runtime;
+mod scrub;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod space;
+mod transfer;
 
 pub use self::control::readiness::{ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness};
 pub use self::runtime::admin::metrics_page::MetricsPage;

@@ -17,8 +17,8 @@ use catena_wal::{
 };
 
 use crate::history::{Run, RunRead};
-use crate::repair::Volume;
 use crate::replica::{Input, Meta, MetaNo, Persist, Recovered, StateProgress, WatchEnd};
+use crate::transfer::Volume;
 
 /// The durable position of a shard's log, as reported by [`Input::Persisted`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Batch {
     }
 
     /// Returns the shard and size of each record group.
-    pub fn records(&self) -> impl Iterator<Item = (ShardId, Volume)> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = (ShardId, Volume)> {
         self.entries.iter().filter_map(|entry| match entry {
             Entry::Group {
                 shard,

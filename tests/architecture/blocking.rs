@@ -12,9 +12,12 @@ use crate::call_graph::{Call, Function, functions};
 use crate::source::Source;
 use crate::{assert_none, repository};
 
+/// The node's runtime, which here includes the `runtime` of each of its features.
+const NODE_RUNTIME: &str = "chainnode/src/runtime";
+
 /// The code that runs in a daemon or in a user's runtime, by crate. The engine has its own check.
 const CHECKED: &[&str] = &[
-    "chainnode/src/runtime",
+    NODE_RUNTIME,
     "client/src",
     "listeners/console/src",
     "crates/daemon/src",
@@ -135,7 +138,10 @@ static FUNCTIONS: LazyLock<Vec<Located>> = LazyLock::new(|| {
 
 /// Returns the functions in a directory, which must have some.
 fn read_crate(directory: &str) -> Vec<Located> {
-    let is_inside = |found: &&Located| Path::new(&found.file).starts_with(directory);
+    let is_inside = |found: &&Located| match directory {
+        NODE_RUNTIME => found.file.starts_with("chainnode/src") && found.file.contains("/runtime/"),
+        _ => Path::new(&found.file).starts_with(directory),
+    };
     let found = Vec::from_iter(FUNCTIONS.iter().filter(is_inside).cloned());
     assert!(!found.is_empty(), "{directory} has no code");
     found

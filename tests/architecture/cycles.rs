@@ -29,6 +29,20 @@ fn module_of(path: &str) -> Vec<&str> {
         .collect()
 }
 
+/// Returns the place of a module among the layers. The `runtime` of a feature is a group of the crate's
+/// `runtime`: `scrub::runtime::ranges` becomes `runtime::scrub::ranges`.
+fn layered<'a>(module: &[&'a str]) -> Vec<&'a str> {
+    match module {
+        // Storage writes the files of these features, and their tasks use storage, so each of their
+        // modules is a group.
+        ["transfer" | "disk", "runtime", rest @ ..] => [&["runtime"], rest].concat(),
+        // A replica enforces quotas, and eviction reads replicas.
+        ["space", rest @ ..] => layered(rest),
+        [feature, "runtime", rest @ ..] => [&["runtime", feature], rest].concat(),
+        _ => module.to_vec(),
+    }
+}
+
 /// Builds the graph of the children of `dir` from `(path, text)` pairs.
 fn graph(dir: &str, files: &[(String, String)]) -> Graph {
     let parent = module_of(dir);
@@ -37,7 +51,7 @@ fn graph(dir: &str, files: &[(String, String)]) -> Graph {
         .map(|(path, text)| {
             let module = module_of(path);
             let source = Source::read(text, &module).expect("the file is Rust");
-            (path, module, source)
+            (path, layered(&module), source)
         })
         .collect();
     // Test modules may import anything.
@@ -51,12 +65,13 @@ fn graph(dir: &str, files: &[(String, String)]) -> Graph {
         }
     }
     let child = |path: &[String]| {
-        let (prefix, rest) = path.split_at_checked(parent.len() + 1)?;
-        (prefix[0] == "crate" && prefix[1..] == parent[..]).then(|| rest.first().cloned())?
+        let path = Vec::from_iter(path.iter().map(String::as_str));
+        let inside = layered(path.strip_prefix(&["crate"])?);
+        Some((*inside.strip_prefix(&parent[..])?.first()?).to_owned())
     };
     let mut graph = Graph::new();
     for (path, module, source) in &sources {
-        let Some(&from) = module.get(parent.len()) else {
+        let Some(&[from, ..]) = module.strip_prefix(&parent[..]) else {
             continue;
         };
         if exempt.iter().any(|prefix| module.starts_with(prefix)) {
@@ -109,7 +124,8 @@ fn cyclic_imports(graph: &Graph) -> Vec<String> {
 fn module_groups_have_no_import_cycle() {
     let mut found = Vec::new();
     for dir in LAYERED {
-        let files: Vec<_> = repository::files(dir, "rs")
+        let sources = dir.strip_suffix("/runtime").unwrap_or(dir);
+        let files: Vec<_> = repository::files(sources, "rs")
             .into_iter()
             .filter_map(|path| repository::text(&path).map(|text| (path, text)))
             .collect();
@@ -142,4 +158,20 @@ fn a_cycle_is_found_through_re_exports_but_not_through_tests() {
     assert_eq!(imports("use super::a::inner;"), 3);
     assert_eq!(imports("use super::A;"), 3);
     assert_eq!(imports("#[cfg(test)] use super::a::inner;"), 0);
+}
+
+#[test]
+fn a_cycle_is_found_through_the_runtime_of_a_feature() {
+    let files = [
+        (
+            "x/src/runtime/storage.rs",
+            "use crate::scrub::runtime::Task;",
+        ),
+        (
+            "x/src/scrub/runtime/mod.rs",
+            "use crate::runtime::storage::Pool;",
+        ),
+    ];
+    let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
+    assert_eq!(cyclic_imports(&graph("x/src/runtime", &files)).len(), 2);
 }

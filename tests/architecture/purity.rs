@@ -91,8 +91,10 @@ fn crate_of(path: &str) -> &str {
     path.split_once("/src").map_or(path, |(dir, _)| dir)
 }
 
+/// Returns true if `path` is under a pure prefix, and not in the `runtime` of its feature.
 fn is_pure(path: &str) -> bool {
     PURE.iter().any(|prefix| path.starts_with(prefix))
+        && !path.split(['/', '.']).any(|part| part == "runtime")
         && !EXEMPTIONS
             .iter()
             .any(|exemption| exemption.may_use == ["*"] && path.starts_with(exemption.prefix))

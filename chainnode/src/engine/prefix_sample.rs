@@ -13,8 +13,10 @@ use foldhash::fast::FixedState;
 
 use super::EngineError;
 use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES};
-use crate::quota::Limit;
-use crate::quota::sampling::{DURABLE_UNIT_BYTES, HASHED_PREFIX, Hashing, Reading, Unit, Weights};
+use crate::space::quota::Limit;
+use crate::space::quota::sampling::{
+    DURABLE_UNIT_BYTES, HASHED_PREFIX, Hashing, Reading, Unit, Weights,
+};
 
 const _: () = assert!(DURABLE_UNIT_BYTES == SAMPLE_UNIT_BYTES && HASHED_PREFIX == ROWS_PREFIX);
 

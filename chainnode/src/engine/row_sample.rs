@@ -17,8 +17,8 @@ use super::lsm::{SAMPLE_UNIT_BYTES, row_bytes};
 use super::prefix_sample::{PrefixSample, Step};
 use super::rows::data_bytes;
 use super::store::{ChangeList, Space, Span, span_of};
-use crate::quota::Limit;
-use crate::quota::sampling::{Hashing, hash_of};
+use crate::space::quota::Limit;
+use crate::space::quota::sampling::{Hashing, hash_of};
 
 /// The number of levels. The sparsest has one key per GiB.
 const LEVELS: usize = 5;

@@ -2,9 +2,10 @@
 //! from. See `docs/internals/history.md`.
 //!
 //! `run` decides which records belong to a history, and `search` tracks which peers have them. The
-//! I/O is in `runtime::history`.
+//! I/O is in `runtime`.
 
 mod run;
+pub(crate) mod runtime;
 mod search;
 
 pub(crate) use self::run::{Holding, LogEnd, RecordId, Run, RunRead};

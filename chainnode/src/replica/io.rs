@@ -34,7 +34,7 @@ use super::staging::{StagingOp, StagingResult};
 use super::transaction::io::{TransactionInput, TransactionOutput};
 use super::write::preread::PrereadRows;
 use super::write::refusal::Refusal;
-use crate::quota::QuotaInput;
+use crate::space::quota::QuotaInput;
 
 /// The identity of a replica, constant for the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -86,7 +86,7 @@ use self::write::sealed::SealedValues;
 use self::write::shortage::Shortages;
 use self::write::stamps::Stamps;
 use self::write::waiters::Waiters;
-use crate::quota::Allowances;
+use crate::space::quota::Allowances;
 
 pub use self::event::Event;
 #[cfg(test)]

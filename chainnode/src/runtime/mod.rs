@@ -10,7 +10,8 @@
 //!
 //! # Layers
 //!
-//! A group imports only from groups in lower layers, and never from the re-exports below.
+//! A group imports only from groups in lower layers, and never from the re-exports below. The
+//! `runtime` of each feature in the crate's root is such a group too, shown here in parentheses.
 //!
 //! | layer | group | purpose |
 //! |--:|---|---|
@@ -20,15 +21,17 @@
 //! | 7 | `control` | the subscription to the masters; reports and alarms |
 //! | 6 | `backup` | the continuous backup's access to replicas, log and engine |
 //! | 5 | `server` | client services and admission control |
-//! | 5 | `eviction` | deleting the keys of prefixes that are over their quotas |
-//! | 4 | `peer` | links between nodes; failure detection; state transfer |
+//! | 5 | (`space::eviction`) | deleting the keys of prefixes that are over their quotas |
+//! | 4 | `peer` | links between nodes; failure detection |
 //! | 4 | `read` | the read path |
 //! | 3 | `access` | storing and exchanging the table of users and roles |
 //! | 3 | `config` | accepting and persisting configs and settings |
-//! | 3 | `history` | reading and copying the records from before the node joined a chain |
-//! | 3 | `quota` | measuring the use of quotas, and exchanging it among nodes |
-//! | 3 | `repair` | scrub and row repair |
-//! | 2 | `storage` | data directory, log thread, apply thread, read pool, disk monitors |
+//! | 3 | (`history`) | reading and copying the records from before the node joined a chain |
+//! | 3 | (`space::quota`) | measuring the use of quotas, and exchanging it among nodes |
+//! | 3 | (`scrub`) | scrub and row repair |
+//! | 3 | (`transfer`) | sending state transfers. Their files are below `storage`, which writes them |
+//! | 3 | (`space::disk`) | the disk's monitor. Its state and the reserve are below `storage` |
+//! | 2 | `storage` | data directory, log thread, apply thread, read pool, hang detection |
 //! | 1 | `state` | replica table, driver inbox, reply routing, shutdown signals |
 //! | 0 | `base` | clock, limits, queues, metrics |
 //!
@@ -43,16 +46,12 @@ pub(crate) mod base;
 mod config;
 pub(crate) mod control;
 mod driver;
-mod eviction;
-mod history;
 pub(crate) mod node;
-mod peer;
-mod quota;
-mod read;
-mod repair;
+pub(crate) mod peer;
+pub(crate) mod read;
 mod server;
 pub(crate) mod state;
-mod storage;
+pub(crate) mod storage;
 
 pub use self::base::memory::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
 pub use self::config::fault_switch::TESTING;

@@ -1,6 +1,6 @@
 //! Anti-entropy messages: peers compare replicas by row digests and fetch rows for repair.
 //!
-//! `chainnode::repair` decides what to do about a difference.
+//! `chainnode::scrub` decides what to do about a difference.
 
 use bytes::Bytes;
 

@@ -9,8 +9,8 @@ use super::{StoreEngine, span_of};
 use crate::engine::prefix_sample::{PrefixSizes, Step, StepRows};
 use crate::engine::store::{Reads, Space, Store};
 use crate::engine::{EngineError, blocking, rows};
-use crate::quota::Limit;
-use crate::quota::sampling::Reading;
+use crate::space::quota::Limit;
+use crate::space::quota::sampling::Reading;
 
 /// The rows, the tombstones and the bytes after which a step ends: a few milliseconds of work.
 const STEP_ROWS_MAX: usize = 4096;
@@ -166,7 +166,7 @@ mod tests {
         write(&engine, 0..20_000, 4);
         let sampled = measure(&engine, limit).0.weights;
         for (no, (key, _)) in (0..).zip(rows_of(&engine, &KeyRange::all())) {
-            if sampled.contains_key(&crate::quota::sampling::hash_of(&key)) {
+            if sampled.contains_key(&crate::space::quota::sampling::hash_of(&key)) {
                 write(&engine, no..no + 1, 0);
             }
         }
@@ -204,7 +204,7 @@ mod tests {
         let sampled = measure(&engine, limit).0.weights;
         // Deleting only sampled keys hides 11% of the others.
         for (no, (key, _)) in (0..3600).zip(rows_of(&engine, &KeyRange::all())) {
-            if sampled.contains_key(&crate::quota::sampling::hash_of(&key)) {
+            if sampled.contains_key(&crate::space::quota::sampling::hash_of(&key)) {
                 write(&engine, no..no + 1, 0);
             }
         }

@@ -16,7 +16,6 @@ use super::positions::Positions;
 use super::window::{
     LogWindow, Origins, {self as log},
 };
-use crate::quota::Allowances;
 use crate::replica::epoch::announcements::Announcements;
 use crate::replica::epoch::deletion_state::Deletion;
 use crate::replica::epoch::in_force::InForce;
@@ -45,6 +44,7 @@ use crate::replica::{
     Event, Identity, MemoryBudget, Mutant, Outputs, Persist, Recovered, Replica, ReplicaSettings,
     Startup, StateProgress,
 };
+use crate::space::quota::Allowances;
 
 impl Replica {
     /// Rebuilds a replica at startup. Pass `Recovered::default()` if the disk never held it.

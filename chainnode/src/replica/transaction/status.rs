@@ -9,9 +9,9 @@ use catena_proto::time::Mono;
 use catena_proto::transaction::{LockMode, Prepare};
 
 use super::Transactions;
-use crate::quota::Allowances;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::{Mutant, Replica};
+use crate::space::quota::Allowances;
 
 /// Counters of the work of a replica as a head, since its process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

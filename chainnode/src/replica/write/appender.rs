@@ -7,10 +7,10 @@ use catena_proto::transaction::TransactionPayload;
 
 use super::record_batch::{RecordBatch, session_record};
 use super::stamps::Stamps;
-use crate::quota::Allowances;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::session::sessions::Sessions;
+use crate::space::quota::Allowances;
 
 /// A batch, and the state that each of its records changes. That state changes only by records.
 pub(in crate::replica) struct Appender<'a> {

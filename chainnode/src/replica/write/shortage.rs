@@ -5,7 +5,7 @@
 //! records that cannot commit and that deletes would have to wait behind.
 //!
 //! Each member also reports the head node's share of the room in its reserve (`space_need`). It
-//! measures that on its disk (`crate::space`), so the bound outlives a restart or a new head.
+//! measures that on its disk (`crate::space::disk`), so the bound outlives a restart or a new head.
 
 use std::cmp::Reverse;
 

@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status};
 use super::shard_sample;
 use crate::engine::{CompactionProgress, EngineError};
 use crate::runtime::base::identity::NodeIdentity;
-use crate::runtime::repair::ranges;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::misrouted::check_cluster_id;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::damaged_ranges::{Inquiry, RangeRepair};
+use crate::scrub::runtime::ranges;
 
 type Responses = BoxStream<'static, Result<CompactResponse, Status>>;
 type Report<'a> = &'a mut dyn FnMut(CompactionProgress) -> ControlFlow<()>;

@@ -34,8 +34,8 @@ use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::CorruptRows;
-use crate::runtime::storage::disk_space::SpaceState;
 use crate::runtime::storage::throttle::RepairThrottle;
+use crate::space::disk::runtime::shared::SpaceState;
 
 /// The name and help of each counter, in the order of [`Counts`].
 const COUNTERS: [(&str, &str); 5] = [

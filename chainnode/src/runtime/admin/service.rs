@@ -19,9 +19,9 @@ use crate::runtime::state::misrouted::check_cluster_id;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
-use crate::runtime::storage::disk_space::SpaceState;
 use crate::runtime::storage::read_pool::Lane;
 use crate::runtime::storage::{Storage, measure};
+use crate::space::disk::runtime::shared::SpaceState;
 
 /// The sources of a status response.
 pub(crate) struct AdminContext {

@@ -16,7 +16,7 @@ use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::storage::Storage;
-use crate::runtime::storage::reserve::Reserve;
+use crate::space::disk::runtime::reserve::Reserve;
 
 const FILE: &str = "settings.json";
 /// Interval between checks whether new settings have completed their soak time.

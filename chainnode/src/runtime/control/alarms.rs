@@ -14,7 +14,7 @@ use crate::replica::Replica;
 use crate::runtime::base::clock;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::storage::corruption::{Alarm, CorruptRows};
-use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
+use crate::space::disk::runtime::shared::{SpaceLevel, SpaceState};
 
 /// The alarm of a fenced replica (C2, L2).
 pub(crate) const FENCED: &str = "REPLICA_FENCED";

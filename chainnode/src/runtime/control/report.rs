@@ -21,19 +21,19 @@ use super::alarms::{self, FENCED, OverdueLock};
 use super::throttle::ThrottleWatch;
 use crate::control::acceptor::truncate;
 use crate::engine::SharedEngine;
-use crate::repair::Urgency;
+use crate::history::runtime::History;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::settings::SettingsStore;
-use crate::runtime::history::History;
 use crate::runtime::peer::liveness::Peers;
-use crate::runtime::quota::QuotaState;
 use crate::runtime::state::lifecycle::{EtcdHandle, Lifecycle};
 use crate::runtime::state::topology::{Shard, Topology, scope_of};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::damaged_ranges::Inquiry;
-use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 use crate::runtime::storage::disk_watch::DiskWatch;
+use crate::space::disk::runtime::shared::{SpaceLevel, SpaceState};
+use crate::space::quota::runtime::QuotaState;
+use crate::transfer::Urgency;
 
 /// The number of replicas up to which a node inspects all of them at every check for changes. A
 /// node with more inspects them only after an event.

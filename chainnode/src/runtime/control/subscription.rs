@@ -52,8 +52,8 @@ use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::DriverInbox;
-use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 use crate::runtime::storage::disk_watch::DiskWatch;
+use crate::space::disk::runtime::shared::{SpaceLevel, SpaceState};
 
 /// Time without a frame after which the subscription is dropped. A master sends one every second.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -44,8 +44,6 @@ use self::succession::Succession;
 use self::transactions::Exchange;
 use self::window::WriteWindow;
 use crate::control::restore_fence::RestoreFence;
-use crate::quota::{Limit, QuotaInput};
-use crate::repair::{TransferSlots, Urgency};
 use crate::replica::{
     Apply, Event, Handover, Host, InFlight, Input, MemoryBudget, MergeInput, Outputs, Recovered,
     Replica, Reply, StagedCopy, Startup, Timer,
@@ -56,9 +54,6 @@ use crate::runtime::base::memory::AdmissionLimits;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
-use crate::runtime::peer::packed_chunks::PackedChunks;
-use crate::runtime::peer::state_transfer::{self, TransferSender};
-use crate::runtime::quota::QuotaState;
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::settings::CurrentSettings;
@@ -67,9 +62,14 @@ use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::state::work::{DriverInbox, Work, WriteMode};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyWork, Wipe};
 use crate::runtime::storage::corruption::CorruptRows;
-use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 use crate::runtime::storage::log_thread::{LogQueue, LogWork};
 use crate::runtime::storage::throttle::RepairThrottle;
+use crate::space::disk::runtime::shared::{SpaceLevel, SpaceState};
+use crate::space::quota::runtime::QuotaState;
+use crate::space::quota::{Limit, QuotaInput};
+use crate::transfer::runtime::packed_chunks::PackedChunks;
+use crate::transfer::runtime::state_transfer::{self, TransferSender};
+use crate::transfer::{TransferSlots, Urgency};
 
 /// The state that the driver reads, and the workers to which it hands outputs.
 pub(crate) struct DriverContext {
@@ -335,7 +335,7 @@ impl Driver {
 
     fn check_reserve(&mut self) {
         let backlog = &self.ctx.reads.storage.backlog;
-        let bytes = self.ctx.space.reserve_room_bytes(backlog);
+        let bytes = self.ctx.space.reserve_room_bytes(backlog.added_bytes());
         if std::mem::replace(&mut self.reserve_room_bytes, bytes) != bytes {
             self.step_all(|| Input::ReserveRoom(bytes));
         }

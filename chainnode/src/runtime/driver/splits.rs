@@ -5,10 +5,10 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::Driver;
-use crate::quota::{Limit, QuotaInput};
 use crate::replica::{Handover, Host, Input, Recovered, Replica, Startup};
 use crate::runtime::base::clock;
-use crate::runtime::storage::disk_space::SpaceLevel;
+use crate::space::disk::runtime::shared::SpaceLevel;
+use crate::space::quota::{Limit, QuotaInput};
 
 impl Host for Driver {
     fn query<T>(&self, query: impl Fn(ShardId, &Replica) -> Option<T>) -> Vec<T> {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::shutdown::ShutdownContext;
 use crate::control::restore_fence::RestoreFence;
+use crate::history::runtime::{Archive, History, HistoryContext};
 use crate::runtime::access::AccessStore;
 use crate::runtime::backup::{BackupSource, read_state_file};
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
@@ -23,16 +24,10 @@ use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::config::store::{ConfigContext, ConfigStore, load_restore_fence};
 use crate::runtime::driver::expiry::ExpiryContext;
-use crate::runtime::eviction::EvictionContext;
-use crate::runtime::eviction::members::Members;
-use crate::runtime::history::{Archive, History, HistoryContext};
 use crate::runtime::peer::PeerContext;
 use crate::runtime::peer::duplicates::Duplicates;
 use crate::runtime::peer::liveness::Peers;
-use crate::runtime::quota::QuotaState;
-use crate::runtime::quota::exchange::UsageExchange;
 use crate::runtime::read::ReadPath;
-use crate::runtime::repair::RepairContext;
 use crate::runtime::server::ScanPermits;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::budget::ResponseBudget;
@@ -49,11 +44,16 @@ use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::CorruptRows;
-use crate::runtime::storage::disk_space::SpaceState;
 use crate::runtime::storage::disk_watch::DiskWatch;
 use crate::runtime::storage::log_thread::LogQueue;
 use crate::runtime::storage::prev_values::PrevValues;
 use crate::runtime::storage::throttle::RepairThrottle;
+use crate::scrub::runtime::RepairContext;
+use crate::space::disk::runtime::shared::SpaceState;
+use crate::space::eviction::runtime::EvictionContext;
+use crate::space::eviction::runtime::members::Members;
+use crate::space::quota::runtime::QuotaState;
+use crate::space::quota::runtime::exchange::UsageExchange;
 
 /// The control state that startup has read from the data directory.
 pub(super) struct Loaded {

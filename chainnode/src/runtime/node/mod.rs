@@ -38,7 +38,6 @@ use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::control::leader_relay::Relay;
 use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
-use crate::runtime::quota::QuotaState;
 use crate::runtime::server::pipe::LocalPipes;
 use crate::runtime::state::audit::{AuditTrail, Stage};
 use crate::runtime::state::lifecycle::{EtcdHandle, Fatal};
@@ -46,6 +45,7 @@ use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::Work;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::data_dir::DataDirError;
+use crate::space::quota::runtime::QuotaState;
 
 /// The longest wait for threads and connections during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::StartError;
 use super::components::Components;
 use crate::control::readiness::StartPhase;
+use crate::history::runtime::service::HistoryService;
 use crate::runtime::access::sync::AccessSyncService;
 use crate::runtime::admin::compaction::MaintenanceService;
 use crate::runtime::admin::metrics_page::{
@@ -27,8 +28,6 @@ use crate::runtime::admin::service::{AdminContext, AdminService};
 use crate::runtime::base::grpc::WINDOW_BYTES;
 use crate::runtime::base::limits::STREAMS_MAX;
 use crate::runtime::config::store::ConfigStore;
-use crate::runtime::eviction::members::RecencyService;
-use crate::runtime::history::service::HistoryService;
 use crate::runtime::peer::inbound::ChainService;
 use crate::runtime::peer::light_clients::SharesService;
 use crate::runtime::peer::sentinels::{ProbeHandler, SentinelService};
@@ -38,6 +37,7 @@ use crate::runtime::server::pipe::PipeService;
 use crate::runtime::server::unary::kv::KvService;
 use crate::runtime::server::unary::service::ChargedKv;
 use crate::runtime::server::{ServerContext, listener};
+use crate::space::eviction::runtime::members::RecencyService;
 
 /// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
 /// frame should fit into one.

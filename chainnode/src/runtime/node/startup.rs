@@ -21,9 +21,9 @@ use crate::runtime::base::clock;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::config::store::load_newest_config;
 use crate::runtime::peer::duplicates;
-use crate::runtime::peer::state_transfer::read_sessions;
 use crate::runtime::storage::data_dir::{DataDir, DataDirError};
 use crate::runtime::storage::spare_segment::SPARE_NAME;
+use crate::transfer::runtime::state_transfer::read_sessions;
 
 /// The longest wait for another process to release the data directory or an address. A killed
 /// process keeps them until its last disk write returns, which its supervisor cannot see.

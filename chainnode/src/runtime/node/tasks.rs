@@ -14,6 +14,7 @@ use catena_wal::{LogOptions, RealDisk};
 use super::StartError;
 use super::components::Components;
 use super::startup::recover_shard;
+use crate::history;
 use crate::node_log::{LogContents, NodeLog};
 use crate::runtime::base::clock;
 use crate::runtime::config::settings;
@@ -22,23 +23,22 @@ use crate::runtime::control::masters::MasterSelector;
 use crate::runtime::control::report::{ReportContext, Reporter};
 use crate::runtime::control::subscription::{Control, ControlContext};
 use crate::runtime::driver::{Driver, DriverContext, expiry};
-use crate::runtime::eviction;
-use crate::runtime::history;
 use crate::runtime::peer::outbound::Links;
-use crate::runtime::peer::packed_chunks::PackedChunks;
-use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
 use crate::runtime::peer::{access_gossip, duplicates, isolation, light_clients, liveness};
-use crate::runtime::quota::task::QuotaTask;
 use crate::runtime::read::probe;
-use crate::runtime::repair::{old_rows, ranges, scrub};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
-use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
-use crate::runtime::storage::old_rows::interrupted::unreplayed_records;
 use crate::runtime::storage::segment_ages::SegmentAges;
-use crate::runtime::storage::staged_files::StagedFiles;
 use crate::runtime::storage::{hot_keys, load_monitor, spare_segment};
+use crate::scrub::runtime::{old_rows, ranges, scrub};
+use crate::space::disk::runtime::monitor::{MonitorContext, SpaceMonitor};
+use crate::space::eviction;
+use crate::space::quota::runtime::task::QuotaTask;
+use crate::transfer::runtime::old_rows::interrupted::unreplayed_records;
+use crate::transfer::runtime::packed_chunks::PackedChunks;
+use crate::transfer::runtime::staged_files::StagedFiles;
+use crate::transfer::runtime::state_transfer::{TransferSender, Transfers};
 
 /// Recovers every shard from the log and the engine, then starts the storage threads and the
 /// driver.
@@ -253,8 +253,11 @@ pub(super) fn start_background(
         "expiry index",
         expiry::collect_garbage(parts.expiry_context()),
     );
-    essential::spawn("eviction", eviction::run(parts.eviction_context()));
-    essential::spawn("history", history::tasks::run(Arc::clone(&parts.history)));
+    essential::spawn("eviction", eviction::runtime::run(parts.eviction_context()));
+    essential::spawn(
+        "history",
+        history::runtime::tasks::run(Arc::clone(&parts.history)),
+    );
     essential::spawn("scrub", scrub::run(parts.repair_context()));
     essential::spawn("range repair", ranges::run(parts.repair_context()));
     let space = Arc::clone(&parts.space);

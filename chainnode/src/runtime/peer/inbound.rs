@@ -27,12 +27,12 @@ use super::{PeerContext, duplicates};
 use crate::control::peer_identity::{IdentityHolder, IdentityInUse, Process};
 use crate::runtime::base::clock;
 use crate::runtime::config::store::ConfigStore;
-use crate::runtime::repair::RepairContext;
-use crate::runtime::repair::digests::{self, DigestError};
 use crate::runtime::state::misrouted::{check_cluster, check_cluster_id};
 use crate::runtime::state::work::Work;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork};
 use crate::runtime::storage::read_pool::Lane;
+use crate::scrub::runtime::RepairContext;
+use crate::scrub::runtime::digests::{self, DigestError};
 
 /// Timeout for the first frame, so that an unidentified connection does not keep its permit.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);

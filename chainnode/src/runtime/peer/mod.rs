@@ -1,5 +1,5 @@
 //! Links between nodes: transports, send queues, heartbeats and failure detection, RTT probes,
-//! state transfer, the spread of the access table, and the detection of duplicate processes.
+//! the spread of the access table, and the detection of duplicate processes.
 
 pub(crate) mod access_gossip;
 pub(crate) mod duplicates;
@@ -8,11 +8,9 @@ pub(crate) mod isolation;
 pub(crate) mod light_clients;
 pub(crate) mod liveness;
 pub(crate) mod outbound;
-pub(crate) mod packed_chunks;
 mod queue;
 mod rtt;
 pub(crate) mod sentinels;
-pub(crate) mod state_transfer;
 pub(crate) mod tcp;
 
 use std::sync::Arc;

@@ -32,7 +32,7 @@ use catena_shares::{Party, Source};
 use tonic::metadata::MetadataMap;
 
 use super::{ServerContext, collection_rows, rate_cost};
-use crate::runtime::quota::users::UserRate;
+use crate::space::quota::runtime::users::UserRate;
 
 /// Distinguishes the number of a pipe from that of a gRPC connection.
 const PIPE_BIT: u64 = 1 << 63;

@@ -36,13 +36,12 @@ use self::budget::ResponseBudget;
 use self::bulk::BulkQueue;
 use self::unary::large_keys::LargeKeys;
 use self::watch::Watches;
+use crate::history::runtime::History;
 use crate::replica::Submission;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::inbox::Full;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::failpoints::Slowdown;
-use crate::runtime::history::History;
-use crate::runtime::quota::QuotaState;
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -50,6 +49,7 @@ use crate::runtime::state::misrouted::Refusals;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work, Writes};
+use crate::space::quota::runtime::QuotaState;
 
 /// Maximum scans of all pipes. A page of theirs has an eighth of the size of a stream's.
 const SHORT_SCANS_MAX: usize = 8 * SCANS_PER_NODE_MAX;

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 
-use crate::runtime::quota::QuotaState;
+use crate::space::quota::runtime::QuotaState;
 
 /// The longest pause before a frame. Clients give up on a stream that is silent for four seconds.
 const PAUSE_MAX: Duration = Duration::from_secs(2);

@@ -14,11 +14,11 @@ use catena_proto::transaction::{TransactionBody, batch_of};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
-use crate::eviction::candidate::ranks_by_use;
-use crate::eviction::last_uses::LastUses;
 use crate::replica::{Input, Persist, Replica, TransactionInput};
 use crate::runtime::base::clock;
 use crate::runtime::base::memory::AdmissionLimits;
+use crate::space::eviction::candidate::ranks_by_use;
+use crate::space::eviction::last_uses::LastUses;
 
 /// The number of tables, each with its own lock.
 const STRIPES: usize = 64;

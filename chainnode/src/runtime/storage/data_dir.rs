@@ -13,8 +13,8 @@ use catena_daemon::data_dir::{DirLock, IDENTITY_FILE, random_u128, read_if_exist
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::reserve::{Reserve, is_full};
 use crate::runtime::base::clock;
+use crate::space::disk::runtime::reserve::{Reserve, is_full};
 
 /// A backup of the identity file, in case of bit rot. It is written first, so it is never the older
 /// one.

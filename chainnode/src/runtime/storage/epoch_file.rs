@@ -16,8 +16,8 @@ use catena_daemon::atomic_file::{replace, temporary_path};
 use catena_daemon::write_temporary;
 use catena_proto::ids::{Epoch, ShardId};
 
-use super::reserve::Reserve;
 use crate::replica::Meta;
+use crate::space::disk::runtime::reserve::Reserve;
 
 const CHECKSUM_BYTES: usize = 4;
 /// The prefix of each file name; the shard id follows.

@@ -15,7 +15,6 @@ use catena_wal::{LogError, ReadError, RealDisk, SpaceLimit};
 use tokio::sync::oneshot;
 
 use super::Storage;
-use super::disk_space::{LogSpace, SpaceState};
 use super::disk_watch::DiskWatch;
 use super::epoch_file::EpochFiles;
 use super::segment_ages::SegmentAges;
@@ -30,6 +29,7 @@ use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
+use crate::space::disk::runtime::shared::{LogSpace, SpaceState};
 
 /// An item in the log thread's queue.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
 //! Storage: the data directory, group commit to the log, applying to the engine, the read pool,
-//! disk space and hang detection, and throttling of background reads.
+//! hang detection, and throttling of background reads.
 //!
 //! Results reach the replicas only through the driver's inbox.
 
@@ -9,30 +9,26 @@ pub(crate) mod backlog;
 pub(crate) mod corruption;
 pub(crate) mod damaged_ranges;
 pub mod data_dir;
-pub(crate) mod disk_space;
 pub(crate) mod disk_watch;
 pub(crate) mod epoch_file;
 pub(crate) mod hot_keys;
 pub(crate) mod load_monitor;
 pub(crate) mod log_thread;
 pub(crate) mod measure;
-pub(crate) mod old_rows;
 pub(crate) mod prev_values;
 pub(crate) mod read_pool;
-pub(crate) mod reserve;
 pub(crate) mod segment_ages;
 pub(crate) mod spare_segment;
-pub(crate) mod staged_files;
 pub(crate) mod throttle;
 
 use std::sync::Arc;
 
 use self::backlog::ApplyBacklog;
 use self::data_dir::DataDir;
-use self::old_rows::OldRows;
 use self::read_pool::ReadPool;
 use crate::engine::{EngineOptions, SharedEngine};
 use crate::runtime::state::lifecycle::AliveGuard;
+use crate::transfer::runtime::old_rows::OldRows;
 
 /// The engine, the threads that may block on it, and the locked data directory.
 ///

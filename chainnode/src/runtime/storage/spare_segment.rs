@@ -7,9 +7,9 @@ use catena_proto::time::Mono;
 use catena_wal::{DiskError, LogOptions, RealDisk};
 
 use super::Storage;
-use super::disk_space::SpaceState;
 use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
+use crate::space::disk::runtime::shared::SpaceState;
 
 pub(crate) const SPARE_NAME: &str = "spare.new";
 

@@ -1,6 +1,6 @@
 //! Throttling of state transfer and scrub, which share the budget `repair_bytes_per_s`.
 //!
-//! The policies are in `crate::repair`; this module feeds them the clock and does the waiting.
+//! The policies are in `crate::transfer`; this module feeds them the clock and does the waiting.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -13,12 +13,12 @@ use catena_proto::time::Mono;
 use parking_lot::Mutex;
 
 use crate::node_log::Batch;
-use crate::repair::{RateLimiter, TransferThrottle, Urgency};
 use crate::runtime::base::clock;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::topology::Topology;
+use crate::transfer::{RateLimiter, TransferThrottle, Urgency};
 
 /// Divisor of the repair budget that gives the scrub's share, which is small because the scrub runs
 /// continuously. At the default share of 128 KiB/s it costs a few thousandths of a core here and on

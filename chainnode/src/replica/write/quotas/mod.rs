@@ -12,9 +12,9 @@ use catena_proto::turn::Reserve;
 use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;
 use super::space_need::new_markers;
-use crate::quota::{Allowances, Excess, Growth, Restriction};
 use crate::replica::Writer;
 use crate::replica::{Refusal, Replica};
+use crate::space::quota::{Allowances, Excess, Growth, Restriction};
 
 impl Replica {
     pub(crate) const fn allowances(&self) -> &Allowances {

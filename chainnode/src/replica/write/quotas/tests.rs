@@ -7,11 +7,11 @@ use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::quota::Policy;
 use catena_proto::range::KeyRange;
 
-use crate::quota::messages::Report;
-use crate::quota::sampling::{Hashing, Reading, Unit};
-use crate::quota::{Allowances, Collector, Ledger, Limit, QuotaInput, Survey};
 use crate::replica::{Input, Refusal};
 use crate::sim::{World, execute};
+use crate::space::quota::messages::Report;
+use crate::space::quota::sampling::{Hashing, Reading, Unit};
+use crate::space::quota::{Allowances, Collector, Ledger, Limit, QuotaInput, Survey};
 
 fn submit(world: &mut World, id: Option<RequestId>, command: Command) -> Result<Outcome, Refusal> {
     world.submit(1, id, command);

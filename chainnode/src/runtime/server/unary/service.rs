@@ -14,10 +14,10 @@ use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
 use super::kv::KvService;
-use crate::runtime::quota::QuotaState;
 use crate::runtime::server::budget::charge_body;
 use crate::runtime::server::paced::PacedResponse;
 use crate::runtime::server::watch::body::encode_response;
+use crate::space::quota::runtime::QuotaState;
 
 type Generated = KvServer<KvService>;
 type Finish = fn(Response<Body>) -> Response<Body>;

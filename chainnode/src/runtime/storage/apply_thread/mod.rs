@@ -31,9 +31,7 @@ use session_rows::SessionRows;
 use super::Storage;
 use super::backlog::{ApplyBacklog, BacklogShare};
 use super::corruption::CorruptRows;
-use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
-use super::staged_files::StagedFiles;
 use crate::engine::{
     Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, index_gc,
 };
@@ -44,6 +42,8 @@ use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
+use crate::space::disk::runtime::shared::SpaceState;
+use crate::transfer::runtime::staged_files::StagedFiles;
 pub(crate) use wipes::Wipe;
 
 /// One batch in this many looks for expired dependencies, which reads all of them.

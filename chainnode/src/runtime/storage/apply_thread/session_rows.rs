@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
     use crate::engine::{Batch, EngineKind, EngineOptions, open};
-    use crate::runtime::peer::state_transfer::read_sessions;
+    use crate::transfer::runtime::state_transfer::read_sessions;
 
     /// Applies the changes to a new engine, and reads its sessions back.
     fn stored(sessions: Vec<SessionRowChange>) -> Vec<SessionState> {

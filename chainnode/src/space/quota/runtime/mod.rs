@@ -1,0 +1,144 @@
+//! Measures the use of quotas and exchanges it with the other nodes. `crate::space::quota` makes the
+//! decisions. No request may wait for anything here, and nothing runs while there is no quota.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: I/O and timers")]
+
+mod conversion;
+pub(crate) mod exchange;
+mod metrics;
+pub(crate) mod task;
+pub(crate) mod users;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::access::Name;
+use catena_proto::ids::ShardId;
+use catena_proto::node_quotas::{NodeQuotas, PrefixStatus};
+use catena_proto::quota::{PrefixUse, QuotaUse};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, broadcast};
+
+use self::users::UserRates;
+use crate::runtime::state::topology::Topology;
+use crate::space::quota::{Finding, Ledger, Limit};
+
+/// The number of evicted keys by which a receiver may fall behind before it misses some.
+const UNREPORTED_EVICTIONS_MAX: usize = 8192;
+/// The exchanges after which the grants reflect a finding: one may be under way, the next informs
+/// the head, and the last carries the head's reaction.
+const EXCHANGES_PER_FINDING: usize = 3;
+/// The longest wait for one of those. Writers wait meanwhile, for up to 2 s in all.
+const EXCHANGE_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// The use of quotas, as this node knows it.
+#[derive(Debug)]
+pub(crate) struct QuotaState {
+    topology: Arc<Topology>,
+    ledger: Mutex<Ledger>,
+    pub(crate) users: UserRates,
+    /// Signaled when the replicas have received a config.
+    pub(crate) configured: Notify,
+    /// Signaled at the end of each exchange with the collector.
+    exchanged: Notify,
+    /// The keys that this node evicts.
+    pub(crate) evictions: broadcast::Sender<Bytes>,
+}
+
+impl QuotaState {
+    pub(crate) fn new(topology: Arc<Topology>) -> Self {
+        let users = UserRates::default();
+        users.configure(&topology.config());
+        Self {
+            topology,
+            ledger: Mutex::default(),
+            users,
+            configured: Notify::new(),
+            exchanged: Notify::new(),
+            evictions: broadcast::Sender::new(UNREPORTED_EVICTIONS_MAX),
+        }
+    }
+
+    /// Records what a head can evict, for the next report.
+    pub(crate) fn set_finding(&self, shard: ShardId, prefix: &Bytes, finding: Finding) {
+        self.ledger.lock().set_finding(shard, prefix, finding);
+    }
+
+    /// Waits until the grants reflect the findings so far, unless the collector is slow.
+    pub(crate) async fn await_grants(&self) {
+        for _ in 0..EXCHANGES_PER_FINDING {
+            let _ = tokio::time::timeout(EXCHANGE_WAIT_MAX, self.exchanged.notified()).await;
+        }
+    }
+
+    pub(crate) fn count_evicted(&self, prefix: &Bytes, keys: u64) {
+        self.ledger.lock().count_evicted(prefix, keys);
+    }
+
+    fn publish_low_quotas(&self) {
+        let limits = Limit::all_of(&self.topology.config().quotas);
+        let ledger = self.ledger.lock();
+        let is_low = |limit: &Limit| {
+            let total = ledger.total(&limit.prefix);
+            total.is_some_and(|total| total.is_low(limit.bytes))
+        };
+        let flag = &self.topology.has_low_quota;
+        flag.store(limits.iter().any(is_low), Ordering::Relaxed);
+    }
+
+    /// Returns the use for the masters, which only display it.
+    pub(crate) fn quota_use(&self) -> QuotaUse {
+        QuotaUse {
+            prefixes: self.prefixes().into_iter().map(|(_, used)| used).collect(),
+            users: self.users.recent_use(),
+        }
+    }
+
+    /// Returns the limit in bytes and the use of each prefix that has been measured.
+    fn prefixes(&self) -> Vec<(u64, PrefixUse)> {
+        let limits = Limit::all_of(&self.topology.config().quotas);
+        let ledger = self.ledger.lock();
+        let use_of = |Limit { prefix, bytes, .. }| {
+            let total = ledger.total(&prefix)?;
+            let used = PrefixUse {
+                bytes: total.used_bytes,
+                is_refusing: total.is_refusing(bytes),
+                evicted_keys: ledger.evicted_keys(&prefix),
+                prefix,
+            };
+            Some((bytes, used))
+        };
+        limits.into_iter().filter_map(use_of).collect()
+    }
+}
+
+impl NodeQuotas for QuotaState {
+    fn prefix(&self, prefix: &[u8]) -> Option<PrefixStatus> {
+        let quota = self.topology.config().quotas.of_prefix(prefix)?.clone();
+        let total = self.ledger.lock().total(prefix).unwrap_or_default();
+        Some(PrefixStatus {
+            used_bytes: total.used_bytes,
+            evicted_keys: total.evicted_keys,
+            is_refusing: quota.bytes.is_some_and(|bytes| total.is_refusing(bytes)),
+            quota,
+        })
+    }
+
+    fn refusing(&self, key: &[u8]) -> Option<Bytes> {
+        let mut prefixes = self.prefixes().into_iter().map(|(_, used)| used);
+        let full = prefixes.find(|used| used.is_refusing && key.starts_with(&used.prefix));
+        full.map(|used| used.prefix)
+    }
+
+    fn charge(&self, user: &Name, requests: u64, bytes: u64) {
+        if let Some(rate) = self.users.of(user) {
+            rate.charge(requests, bytes);
+        }
+    }
+
+    fn delay(&self, user: &Name) -> Option<Duration> {
+        self.users.of(user)?.delay()
+    }
+}
