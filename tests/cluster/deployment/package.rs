@@ -55,7 +55,7 @@ fn the_debian_package_has_valid_units_and_runs_outside_the_checkout() {
     assert!(page.contains("CATENA_NODE_ID") && page.contains("Exit status:"));
 
     // needrestart evaluates the file as Perl, which the package's build needs too.
-    let exempt = r#"do shift or die; my $rules = $nrconf{override_rc};
+    let exempt = r#"defined(do shift) or die; my $rules = $nrconf{override_rc};
         for my $unit (@ARGV) { print "$unit\n" if grep { $unit =~ $_ && !$rules->{$_} } keys %$rules }"#;
     let mut perl = Command::new("perl");
     perl.args(["-e", exempt]);
