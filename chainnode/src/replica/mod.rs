@@ -591,7 +591,10 @@ impl Replica {
     }
 }
 
-/// The records of one step, the facts by which they are decided, and the state that they change.
+/// The part of a replica with which a head turns requests into the records of one step.
+///
+/// `write`, `session` and `transaction` add their methods to it. None of them can change
+/// the log, the metadata, the epoch or a link, so the facts that it copies hold for the whole step.
 struct Writer<'a> {
     batch: RecordBatch,
     tenure: Tenure,
@@ -628,10 +631,6 @@ struct Writer<'a> {
     transactions: &'a mut Transactions,
 }
 
-/// The part of a replica with which a head turns requests into the records of one step.
-///
-/// `write`, `session` and `transaction` add their methods to [`Writer`]. None of them can change
-/// the log, the metadata, the epoch or a link, so the facts that it copies hold for the whole step.
 impl Replica {
     /// Lets `work` add records, and appends them together. They share their groups, and so their
     /// frames and syncs.

@@ -17,10 +17,6 @@ use super::leader::Api;
 use super::{error_at, status_message};
 #[cfg(doc)]
 use crate::Cause;
-#[cfg(doc)]
-use crate::Cause;
-#[cfg(doc)]
-use crate::Cause;
 use crate::{Channel, Connector, Error};
 
 const COPIES: Api<CopiesClient<Channel>> = Api {

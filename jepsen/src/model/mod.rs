@@ -2,7 +2,7 @@
 //!
 //! Random runs miss bugs that need one particular order of a few rare steps; an exhaustive search
 //! at small bounds finds them. Each receipt of a lease round, the end of each lease window, and
-//! each phase of a read is a separate step. [`check`] runs the search. A [`Mutation`] weakens one
+//! each phase of a read is a separate step. [`check()`] runs the search. A [`Mutation`] weakens one
 //! protocol rule to show that the search detects it, and [`script`] converts a trace for the
 //! production replicas.
 //!
