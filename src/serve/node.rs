@@ -171,9 +171,9 @@ fn failed_to_start(what: &str, error: &StartError) -> Failure {
     start_failure(what, error.exit_status(), error)
 }
 
-// Starts the sweeper of Redis collections. Any node can be a head, so one without a listener for
-// Redis clients runs it too.
-
+/// Starts the sweeper of Redis collections. Any node can be a head, so one without a listener for
+/// Redis clients runs it too.
+///
 /// Starts the task, which may be aborted at any time. It connects once it has work.
 pub(super) fn start_sweeper(cluster: &LocalCluster, node: &RunningNode) -> JoinHandle<()> {
     let connect = cluster.connector(Some(&Identity::Node(cluster.node)));
@@ -202,11 +202,11 @@ impl HeadedShards for LocalShards {
     }
 }
 
-// The umask of a node, which makes the files of its storage engine private.
-//
-// A master keeps its umask, because nodes that run as another user may read the snapshots that it
-// writes. It sets the modes of its own files explicitly.
-
+/// The umask of a node, which makes the files of its storage engine private.
+///
+/// A master keeps its umask, because nodes that run as another user may read the snapshots that it
+/// writes. It sets the modes of its own files explicitly.
+///
 /// A narrowed umask, with the original one.
 #[derive(Debug)]
 pub(super) struct PrivateUmask(Mode);

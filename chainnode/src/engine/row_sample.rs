@@ -209,13 +209,12 @@ fn within(level: &BTreeMap<Bytes, u64>, span: Span<'_>) -> Vec<(Bytes, u64)> {
     rows.map(|(key, weight)| (key.clone(), *weight)).collect()
 }
 
-// The check that the keys of a prefix do not avoid its sample.
-//
-// A client can compute the public hash, and can learn from refusals which keys any sample selects.
-// A second sample with a secret hash therefore follows the prefix, and decides nothing. It starts
-// empty, so it is a lower bound until its rows are read. If it is clearly the larger one, it takes
-// over, and a new check begins.
-
+/// The check that the keys of a prefix do not avoid its sample.
+///
+/// A client can compute the public hash, and can learn from refusals which keys any sample selects.
+/// A second sample with a secret hash therefore follows the prefix, and decides nothing. It starts
+/// empty, so it is a lower bound until its rows are read. If it is clearly the larger one, it takes
+/// over, and a new check begins.
 #[derive(Debug)]
 pub(super) struct CheckedSample {
     pub(super) sample: PrefixSample,

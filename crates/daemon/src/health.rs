@@ -210,15 +210,15 @@ impl health_server::Health for Health {
     }
 }
 
-// Readiness under an orchestrator that starts each process only once the previous one is ready.
-//
-// A master needs a quorum, and a node its chains, so the first process would wait for the others
-// forever. A process that starts while the next one is not running therefore counts as ready,
-// until it really is or the last one runs.
-//
-// This must not let a rolling restart pass a broken process. In such a restart the next process
-// is running, and the last one, which restarts first, has no next.
-
+/// Readiness under an orchestrator that starts each process only once the previous one is ready.
+///
+/// A master needs a quorum, and a node its chains, so the first process would wait for the others
+/// forever. A process that starts while the next one is not running therefore counts as ready,
+/// until it really is or the last one runs.
+///
+/// This must not let a rolling restart pass a broken process. In such a restart the next process
+/// is running, and the last one, which restarts first, has no next.
+///
 /// Keeps `is_waiting` true while this process counts as ready only so that later ones are started.
 /// `later` returns their addresses in order, and none as long as they are unknown.
 pub(crate) async fn follow_ordered_start(

@@ -292,8 +292,8 @@ fn set<T>(
     Ok(())
 }
 
-// Reads a table's list of dictionaries. Corruption in it must not keep the table from opening.
-
+/// Reads a table's list of dictionaries. Corruption in it must not keep the table from opening.
+///
 /// Returns the dictionaries of the block at `extent`. Sets `fault` if that block is corrupt.
 pub(crate) fn read_dictionaries(
     file: &BlockFile,

@@ -639,9 +639,9 @@ pub(super) async fn forward_audit(trail: &AuditTrail, cluster: ClusterId, channe
     }
 }
 
-// The masters that this node cannot reach. It names them when it subscribes, and a follower whose
-// leader is among them then relays the subscription instead of redirecting it.
-
+/// The masters that this node cannot reach. It names them when it subscribes, and a follower whose
+/// leader is among them then relays the subscription instead of redirecting it.
+///
 /// The node's experience with the masters' addresses.
 #[derive(Debug, Default)]
 pub(crate) struct MasterReach {

@@ -314,8 +314,8 @@ fn drain(queue_lock: &Mutex<Queue>, lane: Lane) {
     }
 }
 
-// Detects whether the CPU or the disk limits a busy thread. More threads help only with the disk.
-
+/// Detects whether the CPU or the disk limits a busy thread. More threads help only with the disk.
+///
 /// The start of a period in which the calling thread has work all the time.
 pub(super) struct ThreadSample {
     began: Mono,

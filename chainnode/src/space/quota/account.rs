@@ -381,11 +381,11 @@ impl Account {
     }
 }
 
-// The writes that wait at a head because each needs much of the head's share of the room.
-//
-// The head has refused them, and recognizes their next attempts only by size: within a power of
-// two, one write stands for all. The sizes take turns, so that none starves another.
-
+/// The writes that wait at a head because each needs much of the head's share of the room.
+///
+/// The head has refused them, and recognizes their next attempts only by size: within a power of
+/// two, one write stands for all. The sizes take turns, so that none starves another.
+///
 /// The writes, oldest first, each with the number of reports since its latest attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LargeWrites(Vec<(LargeWrite, u32)>);

@@ -212,9 +212,7 @@ fn respond(reply: Reply, content_type: &'static str, permit: Option<Share>) -> R
     response
 }
 
-// The body of a response. It hands the connection at most one frame at a time.
-
-/// The body of a response.
+/// The body of a response. It hands the connection at most one frame at a time.
 struct Output {
     small: Option<Bytes>,
     large: Option<Sending>,

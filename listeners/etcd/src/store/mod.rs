@@ -322,9 +322,9 @@ impl Store {
     }
 }
 
-// The lead of a listener's writes over its feed. A write of single keys needs no index, so a bulk
-// load could outrun the feed until reads time out and the log no longer reaches back to it.
-
+/// The lead of a listener's writes over its feed. A write of single keys needs no index, so a bulk
+/// load could outrun the feed until reads time out and the log no longer reaches back to it.
+///
 /// Marks a revision after each step of written bytes.
 #[derive(Debug, Default)]
 struct Lead {
@@ -349,8 +349,8 @@ impl Lead {
     }
 }
 
-// The values that the feed or a watch has read last. Nodes cache all others.
-
+/// The values that the feed or a watch has read last. Nodes cache all others.
+///
 /// A first-in, first-out cache of values, which never change.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {

@@ -392,9 +392,8 @@ impl WriteWindow {
     }
 }
 
-// The size of the write window, by delay-based congestion control: it grows while batches commit
-// within a target time, and shrinks while they do not. It must not read a clock.
-
+/// The size of the write window, by delay-based congestion control: it grows while batches commit
+/// within a target time, and shrinks while they do not. It must not read a clock.
 #[derive(Debug, Default)]
 struct WindowSize {
     /// The part of the window above its minimum.

@@ -285,11 +285,11 @@ fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refu
     }
 }
 
-// The wait of a shard's watches for its next commit.
-//
-// If a commit woke a thousand tasks at once, its own response would wait behind them. So only the
-// first watch in a line waits for the commit, and each wakes the next when it leaves.
-
+/// The wait of a shard's watches for its next commit.
+///
+/// If a commit woke a thousand tasks at once, its own response would wait behind them. So only the
+/// first watch in a line waits for the commit, and each wakes the next when it leaves.
+///
 /// Waits until `moved` has a value that it has not seen. All its waiters must use the same `line`.
 pub(super) async fn changed_in_line<T>(line: &Mutex<()>, moved: &mut watch::Receiver<T>) {
     // Checked after joining the line, because a watch ahead may have seen a newer value already.
