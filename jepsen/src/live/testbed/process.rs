@@ -213,6 +213,8 @@ impl Spawner {
             let mut command = Command::new(program);
             command
                 .args(arguments)
+                // The testbed's addresses are not loopback. A secured run overrides this with a flag.
+                .env("CATENA_AUTH", "off")
                 .stdin(Stdio::null())
                 .stdout(log)
                 .stderr(second)
