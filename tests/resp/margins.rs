@@ -147,11 +147,20 @@ fn a_full_disk_has_a_reserve_for_consumers_and_then_blocking_pops_wait() {
     let foreign = fill(&cluster);
     assert_only_consumers_use_the_margin(client, "UNAVAILABLE");
 
-    // The small records use up the room that is left for a job, but not for its record.
-    let must_wait = |no: usize| {
-        for (key, record) in [("running", &job[..]), ("small", &job[..RECORD_BYTES / 4])] {
-            let reply = client.call(&["HSET", key, &no.to_string(), record]);
-            assert!(reply.is_error("UNAVAILABLE") || reply.integer() == 1);
+    // The small records use up the room that is left for a job, but not for its record. Each pop lets a
+    // compaction free some room again, so it is spent completely before the next.
+    let mut fields = 0..;
+    let must_wait = |_| {
+        for record in [&job[..], &job[..RECORD_BYTES / 4]] {
+            let is_refused = |field: usize| {
+                let reply = client.call(&["HSET", "running", &field.to_string(), record]);
+                assert!(reply.is_error("UNAVAILABLE") || reply.integer() == 1);
+                reply.is_error("UNAVAILABLE")
+            };
+            assert!(
+                fields.by_ref().take(500).any(is_refused),
+                "the reserve has no end"
+            );
         }
         client.run("BLPOP large 0.01").is_nil()
     };
