@@ -249,15 +249,20 @@ async fn with_root(secure: &Secure) -> (Port, Port) {
 #[ignore = "slow"]
 async fn a_login_that_gets_no_turn_has_the_code_that_clients_retry() {
     let secure = Secure::start();
-    with_root(&secure).await;
-    let anonymous = Port::at(secure.addr, &secure.anonymous);
-    // A user's attempts take turns, at most 100 a second, and each waits for 5 s.
-    let logins = (0..600).map(|no| anonymous.call(login("root", &format!("guess {no}"))));
+    let (admin, _) = with_root(&secure).await;
+    admin.ok(add_user("web", "right")).await;
+    // Until a user has logged in, each attempt needs a hash and a pause, and waits at most 5 s for its
+    // turn. The attempts of one connection wait for each other before that.
+    let ports = Vec::from_iter((0..200).map(|_| Port::at(secure.addr, &secure.anonymous)));
+    let logins = (0..200).map(|no| ports[no].call(login("web", &format!("guess {no}"))));
     let results = futures::future::join_all(logins).await;
-    let mut codes = Vec::from_iter(results.into_iter().map(|it| it.expect_err("a guess").0));
-    codes.retain(|code| *code != Code::InvalidArgument);
-    codes.dedup();
-    assert_eq!(codes, [Code::Unavailable]);
+    let mut failures = Vec::from_iter(results.into_iter().map(|it| it.expect_err("a guess")));
+    failures.retain(|failure| failure.0 != Code::InvalidArgument);
+    failures.dedup();
+    assert!(
+        matches!(failures[..], [(Code::Unavailable, _)]),
+        "{failures:?}"
+    );
 }
 
 #[tokio::test]
