@@ -1,5 +1,7 @@
 //! etcd's calls for users and roles, and passwords (K24).
 
+use std::time::Duration;
+
 use catena_etcd::wire::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
     AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
@@ -247,22 +249,27 @@ async fn with_root(secure: &Secure) -> (Port, Port) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_login_that_gets_no_turn_has_the_code_that_clients_retry() {
+async fn a_login_waits_for_its_turn_beyond_the_time_of_a_new_connection() {
     let secure = Secure::start();
-    let (admin, _) = with_root(&secure).await;
-    admin.ok(add_user("web", "right")).await;
-    // Until a user has logged in, each attempt needs a hash and a pause, and waits at most 5 s for its
-    // turn. The attempts of one connection wait for each other before that.
-    let ports = Vec::from_iter((0..200).map(|_| Port::at(secure.addr, &secure.anonymous)));
-    let logins = (0..200).map(|no| ports[no].call(login("web", &format!("guess {no}"))));
-    let results = futures::future::join_all(logins).await;
-    let mut failures = Vec::from_iter(results.into_iter().map(|it| it.expect_err("a guess")));
-    failures.retain(|failure| failure.0 != Code::InvalidArgument);
-    failures.dedup();
-    assert!(
-        matches!(failures[..], [(Code::Unavailable, _)]),
-        "{failures:?}"
-    );
+    with_root(&secure).await;
+    let connect = || Port::at(secure.addr, &secure.anonymous);
+    let patient = connect();
+    patient
+        .call(login("root", "opens"))
+        .await
+        .expect_err("a guess");
+    // A new connection has 10 s, and a user's wrong passwords take turns, at most 100 a second.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    let ports = Vec::from_iter((0..300).map(|_| connect()));
+    let guesses = (0..300).map(|no| ports[no].call(login("root", &format!("guess {no}"))));
+    let last = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        patient.ok(login("root", "top")).await
+    };
+    let (results, _) = tokio::join!(futures::future::join_all(guesses), last);
+    for result in results {
+        assert_eq!(result.expect_err("a guess").0, Code::InvalidArgument);
+    }
 }
 
 #[tokio::test]

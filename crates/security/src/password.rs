@@ -28,8 +28,8 @@ const PASSES: u32 = 2;
 const FAILURE_PAUSE_FACTOR: u32 = 3;
 /// The least time from a user's wrong password to the next attempt, which limits guessing.
 const GUESS_INTERVAL: Duration = Duration::from_millis(10);
-/// The time limit of an attempt. A connection has ten seconds to log in.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for hashing a new password.
+const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The one hash that a process computes at a time.
 static HASHING: Semaphore = Semaphore::const_new(1);
@@ -97,7 +97,7 @@ pub async fn hash_password(password: Vec<u8>) -> Result<Password, Refusal> {
     let filled = getrandom::fill(&mut random);
     filled.map_err(|why| Refusal::new(Reason::NotReady, format!("no random salt: {why}")))?;
     let salt = Digest::of(&random);
-    let derived = timeout(ATTEMPT_TIMEOUT, derive(password, salt, |_| true)).await;
+    let derived = timeout(HASH_TIMEOUT, derive(password, salt, |_| true)).await;
     let token = derived.map_err(|_| overloaded())??.ok_or_else(overloaded)?;
     let token = token.digest();
     Ok(Password { salt, token })
@@ -139,11 +139,12 @@ impl Verifier {
 /// the password as a token, which also counts and logs a refusal.
 ///
 /// # Errors
-/// The password was not checked in time.
+/// The password was not checked within `wait_max`.
 pub fn exchange_password(
     security: &Security,
     users: impl Iterator<Item = Name>,
     password: &[u8],
+    wait_max: Duration,
 ) -> BoxFuture<'static, Result<Option<Token>, Refusal>> {
     let verifiers = security.verifiers(users, password);
     let password = password.get(..PASSWORD_BYTES_MAX + 1).unwrap_or(password);
@@ -157,7 +158,7 @@ pub fn exchange_password(
             }
             Ok(None)
         };
-        let checked = timeout(ATTEMPT_TIMEOUT, attempts).await;
+        let checked = timeout(wait_max, attempts).await;
         checked.map_err(|_| overloaded())?
     })
 }

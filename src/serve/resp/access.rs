@@ -13,6 +13,9 @@ use futures::future::BoxFuture;
 
 use super::stores::{Stores, UserStore};
 
+/// The time for which a password waits to be checked. A connection has ten seconds to log in.
+const LOGIN_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// The credentials of one connection, and the store of its user.
 #[derive(Debug)]
 pub(super) struct UserAccess {
@@ -62,7 +65,8 @@ impl Access for UserAccess {
             .parse()
             .ok();
         let user = user.filter(|_| self.login.caller().is_tls());
-        let exchanged = exchange_password(&self.security, user.into_iter(), password);
+        let exchanged =
+            exchange_password(&self.security, user.into_iter(), password, LOGIN_WAIT_MAX);
         Box::pin(async move {
             let token = exchanged.await.map_err(|why| denied("WRONGPASS", &why))?;
             Ok(token.map(|token| token.expose().to_owned()))

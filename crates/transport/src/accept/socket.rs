@@ -28,6 +28,9 @@ pub(crate) const OVERFLOW_IDLE_MAX: Duration = Duration::from_secs(1);
 const HTTP_LIFETIME: Duration = Duration::from_secs(15);
 /// Time limit for authenticating, including the TLS handshake.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which an etcd client's password waits to be checked, and that its connection gets on
+/// top. After a restart, all users need a hash at once, and some clients never repeat a login.
+pub(crate) const LOGIN_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes read before authentication: enough for a handshake with a long certificate chain, and the
 /// headers of the first call.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
@@ -58,6 +61,8 @@ pub(crate) struct Activity {
     evicted: AtomicBool,
     /// True while a connection to a process with TLS has not authenticated.
     on_probation: AtomicBool,
+    /// True if an etcd client has sent a password since the connection's probation began.
+    is_logging_in: AtomicBool,
     /// True once the first byte has arrived.
     has_sent: AtomicBool,
     /// Wakes the connection's task on eviction and on authentication.
@@ -77,6 +82,7 @@ impl Activity {
             last_call_ms: AtomicU64::new(0),
             evicted: AtomicBool::new(false),
             on_probation: AtomicBool::new(false),
+            is_logging_in: AtomicBool::new(false),
             has_sent: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         }
@@ -138,7 +144,13 @@ impl Activity {
         }
     }
 
+    /// Gives an unauthenticated connection the time that its password may have to wait.
+    pub(crate) fn begin_login(&self) {
+        self.is_logging_in.store(true, Ordering::Release);
+    }
+
     pub(crate) fn mark_unauthenticated(&self) {
+        self.is_logging_in.store(false, Ordering::Release);
         self.on_probation.store(true, Ordering::Release);
     }
 
@@ -176,6 +188,8 @@ pub(crate) struct Probation {
     _slot: Option<Slot>,
     bytes_left: usize,
     deadline: Pin<Box<Sleep>>,
+    /// True once the deadline includes [`LOGIN_WAIT_MAX`].
+    is_extended: bool,
 }
 
 impl Probation {
@@ -195,7 +209,18 @@ impl Probation {
                 Port::Resp => UNAUTHENTICATED_BYTES_MAX + TLS_RECORD_BYTES_MAX,
             },
             deadline: Box::pin(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)),
+            is_extended: false,
         }
+    }
+
+    /// Returns true if the time is up. Otherwise registers a wakeup for when it is.
+    fn has_expired(&mut self, activity: &Activity, context: &mut Context<'_>) -> bool {
+        let may_wait = activity.is_logging_in.load(Ordering::Acquire) && self.bytes_left > 0;
+        if may_wait && !std::mem::replace(&mut self.is_extended, true) {
+            let end = self.deadline.deadline() + LOGIN_WAIT_MAX;
+            self.deadline.as_mut().reset(end);
+        }
+        self.deadline.as_mut().poll(context).is_ready()
     }
 
     /// Reads no more than the bytes that are left. The caller has registered for the deadline and
@@ -331,7 +356,7 @@ impl Socket {
         }
         self.probation.take_if(|_| !activity.is_on_probation());
         if let Some(probation) = &mut self.probation
-            && probation.deadline.as_mut().poll(context).is_ready()
+            && probation.has_expired(activity, context)
         {
             return true;
         }

@@ -29,6 +29,7 @@ use crate::accept::connection::{Connection, ConnectionInfo};
 use crate::accept::handshake::{Handshakes, TLS_FIRST_BYTE};
 use crate::accept::listener::Listener;
 use crate::accept::pool::Pool;
+use crate::accept::socket::LOGIN_WAIT_MAX;
 use crate::accept::socket::{OPENING_TIMEOUT, Socket};
 use crate::server::authority::AnyAuthority;
 use crate::server::http::refuse;
@@ -140,11 +141,16 @@ impl Credentials {
                        `plaintext_passwords`: connect with TLS, and replace this password";
             return Err(Refusal::new(Reason::TlsRequired, why));
         }
+        self.connection.activity.begin_login();
         let _turn = self.logging_in.lock().await;
         let names = user.parse().into_iter();
         let names = Vec::from_iter(names.flat_map(|name| stored_names(namespace, &name)));
-        let exchanged =
-            exchange_password(&self.security, names.iter().cloned(), password.as_bytes());
+        let exchanged = exchange_password(
+            &self.security,
+            names.iter().cloned(),
+            password.as_bytes(),
+            LOGIN_WAIT_MAX,
+        );
         let token = match exchanged.await? {
             Some(token) => token.expose().to_owned(),
             None => {
