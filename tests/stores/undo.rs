@@ -225,7 +225,8 @@ fn a_restore_with_the_wrong_flags_says_so_and_takes_no_version_back() {
     backup(None, &store, "restore", &flags).ended(3);
     assert_eq!(std::fs::read_to_string(&file).expect("read"), "mine");
     let rehearsal = backup(Some(&cluster), &store, "restore", &["--dry-run"]).ended(0);
-    assert!(rehearsal.stderr.contains("would refuse"), "{rehearsal:?}");
+    let warnings = rehearsal.json()["warnings"].to_string();
+    assert!(warnings.contains("would refuse"), "{warnings}");
     backup(
         Some(&cluster),
         &store,
