@@ -12,6 +12,8 @@ use catena_etcd::wire::{
 };
 use catena_testkit::require::skips_long_check;
 use catena_testkit::{http, wait_until};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde_json::json;
 use tonic::Code;
 
@@ -258,16 +260,17 @@ async fn a_login_waits_for_its_turn_beyond_the_time_of_a_new_connection() {
         .call(login("root", "opens"))
         .await
         .expect_err("a guess");
-    // A new connection has 10 s, and a user's wrong passwords take turns, at most 100 a second.
+    // The age of the connection is the condition: a new one has 10 s. A user's wrong passwords take
+    // turns, at most 100 a second, so the guesses last beyond that.
     tokio::time::sleep(Duration::from_secs(8)).await;
     let ports = Vec::from_iter((0..300).map(|_| connect()));
     let guesses = (0..300).map(|no| ports[no].call(login("root", &format!("guess {no}"))));
-    let last = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        patient.ok(login("root", "top")).await
-    };
-    let (results, _) = tokio::join!(futures::future::join_all(guesses), last);
-    for result in results {
+    let mut guesses = FuturesUnordered::from_iter(guesses);
+    // The others are waiting by the time that these have had their turns.
+    let first: Vec<_> = guesses.by_ref().take(50).collect().await;
+    let last = patient.ok(login("root", "top"));
+    let (others, _) = tokio::join!(guesses.collect::<Vec<_>>(), last);
+    for result in first.into_iter().chain(others) {
         assert_eq!(result.expect_err("a guess").0, Code::InvalidArgument);
     }
 }

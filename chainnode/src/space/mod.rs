@@ -1,4 +1,4 @@
-//! What a node does when space runs out: on its disk, or within the quota of a prefix.
+//! Limits on space: the disk and its reserve, the quotas of prefixes, and eviction.
 //!
 //! Each module makes its decisions without I/O, and has a `runtime` that measures and acts.
 
