@@ -18,15 +18,23 @@ pub(crate) fn run_single_threaded<T>(
     run(&mut Builder::new_current_thread(), work)
 }
 
-/// Runs a server, a local cluster, a benchmark or a restore with one worker per core, less one.
-///
-/// A node has further threads outside Tokio. On two cores, a second worker that wakes up to look
-/// for work accounts for a third of a single reader's latency.
+/// Runs a local cluster, a benchmark or a restore with the default number of workers.
 pub(crate) fn run_multi_threaded<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
+    run_with_workers(None, work)
+}
+
+/// Runs `work` with this many workers, or else with one per core, less one.
+///
+/// A node has further threads outside Tokio. On two cores, a second worker that wakes up to look
+/// for work accounts for a third of a single reader's latency.
+pub(crate) fn run_with_workers<T>(
+    workers: Option<usize>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let workers = (cores - 1).max(1);
+    let workers = workers.unwrap_or((cores - 1).max(1));
     run(Builder::new_multi_thread().worker_threads(workers), work)
 }
 

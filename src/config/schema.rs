@@ -69,6 +69,7 @@ server_files! {
         snapshot_store: String,
         log: String,
         log_format: Scalar,
+        workers: Scalar,
     }
     security {
         tls: Scalar,

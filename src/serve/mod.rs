@@ -28,7 +28,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use self::config::CommonConfig;
 use crate::cli::exit::Failure;
-use crate::cli::runtime::run_multi_threaded;
+use crate::cli::runtime::run_with_workers;
 use config::master::MasterFlags;
 use config::node::NodeFlags;
 
@@ -102,7 +102,7 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
             apply(&startup.common)?;
             let me = Identity::Node(startup.node);
             let security = security::load(&startup.common, me, &startup.advertise)?;
-            run_multi_threaded(node::run(startup, security))
+            run_with_workers(startup.common.workers, node::run(startup, security))
         }
         Command::Master(flags) => {
             prepare_process(flags.common.parent_pid)?;
@@ -110,7 +110,7 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
             apply(&startup.common)?;
             let me = Identity::Master(startup.master);
             let security = security::load(&startup.common, me, &startup.advertise)?;
-            run_multi_threaded(master::run(startup, security))
+            run_with_workers(startup.common.workers, master::run(startup, security))
         }
     }
 }

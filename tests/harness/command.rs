@@ -61,7 +61,28 @@ pub(crate) fn catena() -> Command {
     }
     // The developer's default profile may name a real cluster.
     command.env("CATENA_PROFILES_FILE", "/dev/null");
+    set_workers(&mut command);
     command
+}
+
+/// The tests whose servers have four workers. The others have the default, which on two cores is
+/// one, so that no read runs beside the driver.
+const WITH_FOUR_WORKERS: [&str; 6] = [
+    "cluster::data::",
+    "cluster::locks::",
+    "cluster::merges::",
+    "cluster::metrics::",
+    "cluster::splits::",
+    "cluster::transactions::",
+];
+
+/// Gives the servers that `command` starts the workers of the current test, which names its thread.
+pub(super) fn set_workers(command: &mut Command) {
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    if WITH_FOUR_WORKERS.iter().any(|part| test.starts_with(part)) {
+        command.env("CATENA_WORKERS", "4");
+    }
 }
 
 /// Runs the binary under test to completion.

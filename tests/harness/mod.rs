@@ -520,6 +520,7 @@ pub(crate) fn recorded_command(process: &Process, changes: &[(&str, &str)]) -> C
         .open(log)
         .expect("a log");
     let mut command = Command::new(&process.cmd[0]);
+    self::command::set_workers(&mut command);
     command
         .args(&args)
         .arg("--parent-pid")

@@ -83,6 +83,9 @@ pub(crate) struct CommonFlags {
         value_name = "FORMAT"
     )]
     pub(crate) log_format: Option<LogFormat>,
+    /// Number of threads that serve connections [default: one fewer than the cores, and at least 1]
+    #[arg(long, env = "CATENA_WORKERS", value_name = "N", value_parser = workers)]
+    pub(crate) workers: Option<usize>,
     #[command(flatten)]
     pub(crate) security: SecurityFlags,
     /// Exit when this parent process exits
@@ -94,6 +97,15 @@ pub(crate) struct CommonFlags {
 fn pod_ordinal(name: &str) -> Result<u32, String> {
     let ordinal = name.rsplit_once('-').and_then(|(_, end)| end.parse().ok());
     ordinal.ok_or_else(|| "expected a name that ends in an ordinal, such as catena-node-0".into())
+}
+
+/// Parses a number of workers. The limit only catches a mistake that would exhaust the threads.
+fn workers(text: &str) -> Result<usize, String> {
+    const WORKERS_MAX: u64 = 1024;
+    match quantity::number(text) {
+        Ok(count @ 1..=WORKERS_MAX) => Ok(count as usize),
+        _ => Err(format!("`{text}` is not a number from 1 to {WORKERS_MAX}")),
+    }
 }
 
 impl CommonFlags {
@@ -138,6 +150,8 @@ pub(crate) struct CommonConfig {
     pub(crate) snapshot_store: Option<String>,
     pub(crate) log_filter: Option<String>,
     pub(crate) log_format: LogFormat,
+    /// The number of async workers, if it is set.
+    pub(crate) workers: Option<usize>,
     pub(crate) security: SecurityConfig,
     /// True if the operator has chosen a value of `auth`.
     is_auth_set: bool,
@@ -184,6 +198,7 @@ impl CommonConfig {
             snapshot_store: snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
             log_filter: flags.log.or(file.log),
             log_format: log_format.unwrap_or_default(),
+            workers: key("workers", flags.workers, file.workers, workers)?,
             is_auth_set: flags.security.auth.is_some() || file.security.auth.is_some(),
             security: security::resolve(flags.security, file.security, me, &dir, &mut warnings)?,
             ordered_start: flags.pod_ordinal.is_some(),

@@ -328,6 +328,8 @@ mod tests {
             "etcd_version = '2.3.8'",
             "etcd_version = '3.6.0-rc.1'",
             "log_format = 'xml'",
+            "workers = 0",
+            "workers = 1025",
             &zone,
         ] {
             let failure = with(line).expect_err(line);

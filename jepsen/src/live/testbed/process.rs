@@ -211,6 +211,10 @@ impl Spawner {
             let (program, arguments) =
                 argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
             let mut command = Command::new(program);
+            if std::env::var_os("CATENA_WORKERS").is_none() {
+                // With the one worker of a small machine, no read would run beside the driver.
+                command.env("CATENA_WORKERS", "4");
+            }
             command
                 .args(arguments)
                 // The testbed's addresses are not loopback. A secured run overrides this with a flag.
