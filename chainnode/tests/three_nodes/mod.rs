@@ -69,6 +69,19 @@ async fn write_is_readable_on_every_member_and_survives_restarts() {
     }
 }
 
+/// Returns each member's number of fsyncs of more than two groups.
+fn shared_fsyncs(cluster: &Nodes) -> [u64; 3] {
+    [1, 2, 3].map(|n| {
+        let page = http::get(&cluster.http(n).to_string(), "/metrics").body;
+        let up_to = |groups: &str| -> u64 {
+            let name = format!("catena_log_sync_groups_bucket{{le={groups:?}}} ");
+            let count = page.lines().find_map(|line| line.strip_prefix(&name));
+            count.expect("a bucket").parse().expect("a count")
+        };
+        up_to("+Inf") - up_to("2.0")
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_of_a_frame_gets_its_own_response() {
     let cluster = Nodes::serving(EngineKind::Memory).await;
@@ -81,6 +94,7 @@ async fn every_request_of_a_frame_gets_its_own_response() {
     // Each increment within one frame sees the previous one.
     bodies.extend((0..10).map(|_| write("n", WriteOp::Incr { by: 1 })));
     bodies.push(write("k0000", WriteOp::Incr { by: 1 }));
+    let fsyncs_before = shared_fsyncs(&cluster);
     let responses = head.call(bodies).await;
     assert!(
         responses
@@ -95,6 +109,11 @@ async fn every_request_of_a_frame_gets_its_own_response() {
         )
     };
     assert_eq!(responses.iter().filter(|a| counted(a)).count(), 1);
+    // The writes take four steps, whose groups share one fsync at each member.
+    assert_eq!(
+        shared_fsyncs(&cluster),
+        fsyncs_before.map(|count| count + 1)
+    );
 
     let mut tail = cluster.pipe(3).await;
     let reads: Vec<_> = (0..1000).map(|i| get(&format!("k{i:04}"))).collect();

@@ -29,7 +29,7 @@ use catena_proto::record::Group;
 use catena_proto::time::Mono;
 use catena_shares::Traffic;
 use foldhash::fast::FixedState;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLockWriteGuard};
 
 use self::drain::HeadChanges;
 use self::drain::WriteDrain;
@@ -345,7 +345,17 @@ impl Driver {
         }
     }
 
+    /// Passes an input to its replica. Many writes take several steps, since readers wait for each.
     fn step(&mut self, id: ShardId, input: Input) {
+        let Input::Submissions(all) = input else {
+            return self.step_once(id, input);
+        };
+        for some in writes::in_steps(all) {
+            self.step_once(id, Input::Submissions(some));
+        }
+    }
+
+    fn step_once(&mut self, id: ShardId, input: Input) {
         let shard = self.shards.get(&id);
         let Some(shard) = shard.filter(|shard| !self.head_changes.blocks(shard, &input)) else {
             // A peer may know of a shard before this node does. Dropping its messages loses
@@ -405,7 +415,12 @@ impl Driver {
             }
             // After a truncation, the record that a read waits for may never commit.
             let moved = mark(&replica) != before || replica.last() < last;
-            (moved, replica.commit())
+            let commit = replica.commit();
+            if replica.last() > last {
+                // The next step of a batch would take the lock again before a reader has woken up.
+                RwLockWriteGuard::unlock_fair(replica);
+            }
+            (moved, commit)
         };
         if moved && shard.moved.receiver_count() > 0 {
             shard.moved.send_replace(commit);

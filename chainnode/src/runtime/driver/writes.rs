@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use catena_proto::ids::ShardId;
 use catena_proto::limits::BATCH_OPS_MAX;
-use catena_proto::op::Outcome;
+use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 use catena_proto::transaction::batch_of;
 use catena_proto::turn::concerns_turn;
@@ -281,6 +281,32 @@ pub(crate) fn by_shard(
         .collect()
 }
 
+/// The number of writes at which a step ends, because it holds the replica's lock against readers.
+/// Each step makes a group, so the other members' steps are as short. All groups of a round still
+/// share one frame and one fsync.
+const STEP_WRITES: usize = 256;
+
+/// Divides a shard's requests into steps. A batch counts by its operations, and stays whole.
+pub(super) fn in_steps(requests: Vec<Submission>) -> impl Iterator<Item = Vec<Submission>> {
+    let mut rest = requests.into_iter();
+    std::iter::from_fn(move || {
+        let mut writes = 0;
+        let last = rest.as_slice().iter().position(|submission| {
+            writes += match &submission.request.command {
+                Command::LoadRows(rows) => rows.len(),
+                command => batch_of(command).map_or(1, |batch| batch.count().max(1)),
+            };
+            writes >= STEP_WRITES
+        });
+        let step: Vec<_> = match last {
+            Some(last) if last + 1 < rest.len() => rest.by_ref().take(last + 1).collect(),
+            // This reuses the memory of `requests`.
+            _ => std::mem::take(&mut rest).collect(),
+        };
+        (!step.is_empty()).then_some(step)
+    })
+}
+
 /// The longest delay of a group: some round trips inside a data center.
 const DELAY_MAX: Duration = Duration::from_millis(4);
 
@@ -324,7 +350,8 @@ impl Succession {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use catena_proto::op::{Command, WriteOp};
+    use catena_proto::batch::Batch;
+    use catena_proto::op::WriteOp;
 
     use super::*;
     use crate::replica::{ReplyTo, Request};
@@ -434,6 +461,23 @@ mod tests {
         let sorted = by_shard(vec![list([(TWO, 1), (ONE, 2)]), list([(TWO, 3), (TWO, 4)])]);
         assert_eq!((sorted[&ONE].len(), sorted[&TWO].len()), (1, 3));
         assert!(sorted[&TWO].iter().map(Submission::bytes).is_sorted());
+    }
+
+    #[test]
+    fn a_step_ends_with_the_request_that_fills_it() {
+        let steps = |count, batch_at: Option<usize>| {
+            let mut all = Vec::from_iter(requests(ONE, count, 1).into_iter().map(|(_, one)| one));
+            if let Some(at) = batch_at {
+                all[at].request.command = Command::Batch(Batch {
+                    reads: vec!["k".into(); 1000],
+                    ..Batch::default()
+                });
+            }
+            Vec::from_iter(in_steps(all).map(|step| step.len()))
+        };
+        assert_eq!(steps(256, None), [256]);
+        assert_eq!(steps(600, None), [256, 256, 88]);
+        assert_eq!(steps(300, Some(9)), [10, 256, 34]);
     }
 
     #[test]
