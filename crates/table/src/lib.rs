@@ -29,6 +29,7 @@
 //! Corruption is reported as [`std::io::ErrorKind::InvalidData`], or as `UnexpectedEof` if the file
 //! is too short. No file makes the reader panic, even one whose checksums are right.
 
+mod batch;
 mod block;
 mod compression;
 mod cursor;
@@ -41,6 +42,7 @@ mod reader;
 mod tests;
 mod writer;
 
+pub use self::batch::Batch;
 pub use self::compression::{Compression, Value};
 pub use self::cursor::Cursor;
 pub use self::filter::HashedKey;

@@ -276,6 +276,7 @@ impl Storage {
             bytes_max: self.table_bytes,
             unsynced_bytes_max: FLUSH_UNSYNCED_BYTES_MAX,
             defers_compression: self.defers_compression(),
+            compression_threads: 0,
         }
     }
 

@@ -32,7 +32,7 @@ use super::error::Error;
 use super::keys::{
     KeySpan, SAMPLE, {self},
 };
-use super::sstable::{JobNo, TableInfo};
+use super::sstable::{JobNo, TableInfo, compression_threads};
 use super::state::Storage;
 use super::version::{
     Fragment, SortedRun, Version, {self},
@@ -381,6 +381,8 @@ impl Compactor {
             (Arc::clone(&state.version), state.removals)
         };
         let (began, cpu_wait_before) = (Instant::now(), cpu_wait());
+        // Other jobs mostly copy values as they are, which a further thread would only slow down.
+        let is_rewrite = job.must_compress && job.full.is_none();
         let mut step = Step {
             storage: &self.storage,
             is_stopping: &self.is_stopping,
@@ -392,6 +394,7 @@ impl Compactor {
             // is to rewrite.
             may_reuse: job.full.is_none() && job.runs.len() > 1 && !schedule.is_short,
             defers_compression: !job.must_compress && self.storage.defers_compression(),
+            compression_threads: if is_rewrite { compression_threads() } else { 0 },
             last_input: 0,
         };
         let (output, corrupt_run) = (step.run(), step.last_input);
@@ -402,6 +405,7 @@ impl Compactor {
                 (Some(before), Some(after)) => after.saturating_sub(before),
                 _ => Duration::MAX,
             };
+            let waited = waited.max(self.storage.dir.take_compression_wait());
             self.storage
                 .deferral
                 .on_rewrite(Instant::now(), began.elapsed(), waited);

@@ -47,6 +47,7 @@ pub(super) struct Step<'a> {
     pub(super) rest: KeySpan,
     pub(super) may_reuse: bool,
     pub(super) defers_compression: bool,
+    pub(super) compression_threads: usize,
     /// Position among the input runs of the one that was read last, and so the source of an error.
     pub(super) last_input: usize,
 }
@@ -157,6 +158,7 @@ impl Step<'_> {
             bytes_max: self.storage.table_bytes.min(room),
             unsynced_bytes_max: UNSYNCED_BYTES_MAX,
             defers_compression: self.defers_compression,
+            compression_threads: self.compression_threads,
         }
     }
 

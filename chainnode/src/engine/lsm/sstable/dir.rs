@@ -10,15 +10,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_table as table;
 use catena_table::{Compression, Value};
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::compressors::Compressors;
 use super::{Format, SsTable, TableInfo, entry_bytes};
 use super::{Outline, OutlineBuilder};
 use crate::engine::EngineOptions;
@@ -46,6 +49,8 @@ pub(in crate::engine::lsm) struct TableOptions {
     pub(in crate::engine::lsm) unsynced_bytes_max: u64,
     /// True to leave compression to a later rewrite.
     pub(in crate::engine::lsm) defers_compression: bool,
+    /// Further threads that compress the values.
+    pub(in crate::engine::lsm) compression_threads: usize,
 }
 
 /// The directory of a store's tables, and the state that they share.
@@ -57,6 +62,7 @@ pub(in crate::engine::lsm) struct TableDir {
     pub(in crate::engine::lsm) open_token: Arc<()>,
     /// Each table that keeps its file open holds a clone.
     descriptor_token: Arc<()>,
+    compression_wait: Mutex<Duration>,
 }
 
 impl TableDir {
@@ -67,7 +73,14 @@ impl TableDir {
             legacy_cache: legacy::BlockCache::new(options),
             open_token: Arc::default(),
             descriptor_token: Arc::default(),
+            compression_wait: Mutex::default(),
         }
+    }
+
+    /// Returns the longest time for which a compression thread has waited for a core, among those
+    /// that have ended since the last call.
+    pub(in crate::engine::lsm) fn take_compression_wait(&self) -> Duration {
+        std::mem::take(&mut self.compression_wait.lock())
     }
 
     /// Returns the number of open tables, including those that only a snapshot still uses.
@@ -128,7 +141,11 @@ impl TableDir {
     ) -> Result<(SsTable, KeySpan), Error> {
         let id = getrandom::u64().map_err(|why| Error::Disk(io::Error::other(why.to_string())))?;
         let files = TableFiles::new(self.table_path(id), true);
-        let (keys, outline, format) = self.write_file(&files.path, id, options, fill)?;
+        let (keys, outline, format) = std::thread::scope(|scope| {
+            let (count, wait) = (options.compression_threads, &self.compression_wait);
+            let compressors = Compressors::start(scope, count, &self.compression, wait);
+            self.write_file(&files.path, id, options, compressors, fill)
+        })?;
         #[cfg(any(test, feature = "testing"))]
         let format = if test_tables::are_used_in(&self.path) {
             let metadata_checksum = test_tables::replace(&files.path, id)?;
@@ -150,11 +167,13 @@ impl TableDir {
         path: &Path,
         id: u64,
         options: TableOptions,
+        compressors: Compressors,
         fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), Error>,
     ) -> Result<(KeySpan, Outline, Format), Error> {
         let file = File::create_new(path)?;
         let mut writer = TableWriter {
             table: table::Writer::new(&file, id, &self.compression, options.unsynced_bytes_max),
+            compressors,
             bytes_max: options.bytes_max,
             first: Bytes::new(),
             last: Vec::new(),
@@ -165,6 +184,7 @@ impl TableDir {
             writer.table.defer_compression();
         }
         fill(&mut writer)?;
+        writer.compressors.finish(&mut writer.table)?;
         let format = Format::Current {
             plain_bytes: writer.bytes,
             is_deferred: writer.table.deferred_bytes() > writer.bytes / DEFERRED_DIVISOR,
@@ -182,6 +202,7 @@ fn table_name(id: u64) -> String {
 /// A table that is being written.
 pub(in crate::engine::lsm) struct TableWriter<'a> {
     table: table::Writer<'a>,
+    compressors: Compressors,
     bytes_max: u64,
     first: Bytes,
     last: Vec<u8>,
@@ -204,7 +225,7 @@ impl TableWriter<'_> {
             self.first = Bytes::copy_from_slice(key);
         }
         key.clone_into(&mut self.last);
-        self.table.add(key, value)?;
+        self.compressors.add(&mut self.table, key, value)?;
         self.outline.add(key, value.is_none(), self.bytes);
         self.bytes += entry_bytes(key, value.map_or(0, Value::plain_bytes));
         Ok(())

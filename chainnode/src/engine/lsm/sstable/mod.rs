@@ -4,6 +4,7 @@
     reason = "runtime: opens the engine's files"
 )]
 
+mod compressors;
 mod dir;
 
 use std::fs::File;
@@ -22,6 +23,7 @@ use super::error::Error;
 use super::keys::KeySpan;
 use crate::engine::migrate::table as legacy;
 
+pub(super) use self::compressors::compression_threads;
 pub(super) use self::dir::{TableDir, TableOptions};
 
 /// Space that an entry takes beyond its key and value: lengths, index and filter bits.

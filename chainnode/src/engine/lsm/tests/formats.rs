@@ -57,6 +57,41 @@ fn an_idle_store_rewrites_its_legacy_tables_after_its_start() {
 }
 
 #[test]
+fn compression_threads_compress_the_values_and_keep_every_entry_in_order() {
+    let value = |no: u32| match no % 5 {
+        0 => None,
+        1 => Some(Vec::new()),
+        2 if no > 2_500 => Some(noise(1_000)),
+        _ if no == 999 => Some(vec![1; 1 << 20]),
+        _ => Some(no.to_be_bytes().repeat(500)),
+    };
+    let entries =
+        Vec::from_iter((0..3_000).map(|no| (table_key(Space::Rows, &key(no)), value(no))));
+    let (dir, store) = new_store(QUIET);
+    drop(store);
+    let storage = Storage::open(dir.path(), QUIET).expect("the store opens");
+    let options = TableOptions {
+        // The writer itself thus leaves almost all values as they reach it.
+        defers_compression: true,
+        compression_threads: 3,
+        ..storage.table_options()
+    };
+    let written = storage.dir.write(options, |table| {
+        let mut all = entries.iter();
+        all.try_for_each(|(key, value)| table.add(key, value.as_deref().map(Into::into)))
+    });
+    let (table, keys) = written.expect("a table");
+    assert!(table.info.bytes < table.info.plain_bytes() / 8);
+    let runs = [version::SortedRun(vec![(table, keys.clone()).into()])];
+    let mut stored = cursor::Merge::new(&runs, &keys, false);
+    for (key, value) in entries {
+        let entry = stored.advance().expect("a read").expect("an entry");
+        let found = entry.value().map(|value| value.decode().expect("a value"));
+        assert!(entry.key() == &key[..] && found == value, "{key:?}");
+    }
+}
+
+#[test]
 fn a_busy_store_compresses_later_and_only_what_gains_from_it() {
     for (value, is_compressible) in [(vec![7; 1_000], true), (noise(1_000), false)] {
         let (dir, store) = new_store(QUIET);
