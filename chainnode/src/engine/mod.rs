@@ -10,6 +10,7 @@
 
 mod blocking;
 pub(crate) mod chunk;
+mod cpu_time;
 mod error;
 pub(crate) mod index_gc;
 mod lsm;
@@ -48,6 +49,7 @@ use catena_proto::transaction::{LogPosition, OpenRecord};
 
 #[cfg(feature = "testing")]
 pub use self::blocking::hold::hold_reads;
+pub(crate) use self::cpu_time::CpuTime;
 pub use self::error::EngineError;
 use self::error::MIGRATION;
 #[cfg(any(test, feature = "testing"))]

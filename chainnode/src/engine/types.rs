@@ -308,6 +308,10 @@ pub struct EngineStats {
     pub compaction_written_bytes: u64,
     /// Time spent in the steps of compactions.
     pub compaction_time: Duration,
+    /// CPU time of flushes.
+    pub flush_cpu_time: Duration,
+    /// CPU time of the steps of compactions, without that of their compression threads.
+    pub compaction_cpu_time: Duration,
     /// Time for which flushes have waited because there were too many runs.
     pub write_stall_time: Duration,
     /// True while a step of a compaction runs.

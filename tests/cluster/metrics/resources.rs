@@ -56,6 +56,21 @@ fn flushes_compactions_and_cache_hits_are_counted() {
     assert!((filled..1.1 * filled).contains(&written), "{written}");
     assert!(increase("catena_compaction_seconds_total") > 0.0);
     assert_eq!(after.get("catena_write_stall_seconds_total"), 0.0);
+    let stages = [
+        ("driver", "driver"),
+        ("log", "log"),
+        ("apply", "apply"),
+        ("flush", "apply"),
+        ("compaction", "compaction"),
+    ];
+    let stages = stages.map(|(stage, thread)| {
+        let labels = format!("stage={stage:?},thread={thread:?}");
+        after.get(&format!("catena_stage_cpu_seconds_total{{{labels}}}"))
+    });
+    assert!(stages.iter().all(|seconds| *seconds > 0.0), "{stages:?}");
+    // The kernel rounds both parts of the process's time down to a tick.
+    assert!(stages.iter().sum::<f64>() <= cpu_seconds(node.pid) + 0.02);
+    assert_eq!(after.get("catena_workers"), 4.0, "as the harness has set");
 
     // The large values have left the memtable, and only a read adds one to the row cache.
     assert_eq!(read_three_times(&cluster, "small"), [3.0, 0.0]);

@@ -278,6 +278,8 @@ impl Store for LsmStore {
             legacy_bytes: state.version.legacy_bytes(),
             compression_backlog_bytes: state.version.deferred_bytes(),
             flushes: state.flushes,
+            flush_cpu_time: self.storage.flush_cpu.total(),
+            compaction_cpu_time: self.compaction.compactor.cpu.total(),
             is_in_compaction_step: self.compaction.compactor.is_in_step(),
             ..compaction
         }

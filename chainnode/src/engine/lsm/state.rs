@@ -33,9 +33,9 @@ use super::sample::ByteSample;
 use super::snapshot::Gaps;
 use super::sstable::{TableDir, TableOptions, entry_bytes};
 use super::version::{Fragment, Version};
-use crate::engine::EngineOptions;
 use crate::engine::memtable::Memtable;
 use crate::engine::store::{ChangeList, Space, Span};
+use crate::engine::{CpuTime, EngineOptions};
 
 /// A flush syncs its table after this many bytes, so that an fsync of the log never waits for much.
 const FLUSH_UNSYNCED_BYTES_MAX: u64 = 512 << 10;
@@ -69,6 +69,7 @@ pub(super) struct Storage {
     pub(super) dir: TableDir,
     pub(super) residency: Residency,
     pub(super) deferral: Deferral,
+    pub(super) flush_cpu: CpuTime,
     /// Size of the memtable at which it is flushed.
     pub(super) buffer_bytes: u64,
     /// Target size of a table, in bytes.
@@ -131,6 +132,7 @@ impl Storage {
             dir,
             residency,
             deferral: Deferral::default(),
+            flush_cpu: CpuTime::default(),
             buffer_bytes: options.write_buffer_bytes,
             table_bytes: policy::table_bytes(options.write_buffer_bytes, disk_size(path)),
             entries_visited: AtomicU64::new(0),
@@ -297,6 +299,7 @@ impl Storage {
         write: impl FnOnce(&mut RunWriter<'_>) -> Result<(), E>,
         convert: impl FnOnce(Error) -> E,
     ) -> Result<(), E> {
+        let _span = self.flush_cpu.span();
         let mut sample = self.sample.lock();
         let mut writer = RunWriter::new(&self.dir, sample.sampler());
         write(&mut writer)?;

@@ -15,9 +15,11 @@ use catena_proto::report::{DISK_FULL, DISK_LOW, ReplicaRole};
 use catena_proto::time::Mono;
 use catena_security::Security;
 use futures::future::BoxFuture;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -25,7 +27,7 @@ use crate::engine::EngineStats;
 use crate::replica::{Replica, Status};
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
-use crate::runtime::base::metrics::{Metrics, ShardLabel};
+use crate::runtime::base::metrics::{Metrics, ShardLabel, StageCpu};
 use crate::runtime::control::alarms::{FENCED, OverdueLock, TRANSACTION_BLOCKED, node_alarms};
 use crate::runtime::state::meter::Meter;
 use crate::runtime::state::replies::ReplyRouter;
@@ -198,7 +200,9 @@ fn render(ctx: &MetricsContext, counters: &mut TransactionCounters) -> String {
     totals.register(&mut registry);
     transactions.register(counters, &mut registry);
     sample_alarms(ctx, totals.fenced, blocked_heads, &mut registry);
-    register_engine_metrics(ctx.storage.engine.stats(), &mut registry);
+    let stats = ctx.storage.engine.stats();
+    register_engine_metrics(stats, &mut registry);
+    register_threads(&metrics.cpu, stats, &mut registry);
     metrics.encode() + &text(&registry) + &text(&ctx.extra_metrics)
 }
 
@@ -239,6 +243,26 @@ pub(crate) fn route(ctx: MetricsContext) -> (Router, MetricsPage) {
     };
     let routes = Router::new().route("/metrics", axum::routing::get(scrape));
     (routes, page)
+}
+
+/// Adds the CPU time of the serial stages, and the number of workers, to the registry of one scrape.
+fn register_threads(cpu: &StageCpu, engine: EngineStats, registry: &mut Registry) {
+    let stages = Family::<_, Counter<f64>>::default();
+    for (stage, thread, time) in [
+        ("driver", "driver", cpu.driver.total()),
+        ("log", "log", cpu.log.total()),
+        ("apply", "apply", cpu.apply.total()),
+        ("flush", "apply", engine.flush_cpu_time),
+        ("compaction", "compaction", engine.compaction_cpu_time),
+    ] {
+        let labels = [("stage", stage), ("thread", thread)];
+        stages.get_or_create(&labels).inc_by(time.as_secs_f64());
+    }
+    let help = "CPU time of each stage of a write. The stages of one thread share at most one core";
+    registry.register("stage_cpu_seconds", help, stages);
+    let workers = gauge(Handle::current().metrics().num_workers());
+    let help = "Threads that serve connections and run the driver";
+    registry.register("workers", help, ConstGauge::new(workers));
 }
 
 /// Adds the values of `stats` to the registry of one scrape.

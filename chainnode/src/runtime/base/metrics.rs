@@ -22,6 +22,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::utilization::Stages;
+use crate::engine::CpuTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabel {
@@ -32,6 +33,14 @@ struct ReasonLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ShardLabel {
     pub(crate) shard: u64,
+}
+
+/// The CPU time of the serial stages outside the engine.
+#[derive(Debug, Default)]
+pub(crate) struct StageCpu {
+    pub(crate) driver: CpuTime,
+    pub(crate) log: CpuTime,
+    pub(crate) apply: CpuTime,
 }
 
 /// The metrics of a node. Each update is cheap enough for every batch.
@@ -68,6 +77,7 @@ pub(crate) struct Metrics {
     pub(crate) disk_space_level: Gauge,
     pub(crate) utilization_percent: Gauge,
     pub(crate) stages: Stages,
+    pub(crate) cpu: StageCpu,
     pub(crate) state_bytes: Gauge,
     pub(crate) state_live_bytes: Gauge,
     pub(crate) connections: Gauge,
@@ -281,6 +291,7 @@ impl Default for Metrics {
             disk_space_level,
             utilization_percent,
             stages: Stages::default(),
+            cpu: StageCpu::default(),
             state_bytes,
             state_live_bytes,
             connections,

@@ -183,7 +183,7 @@ impl Driver {
         let config = self.ctx.topology.config();
         self.on_config(&config);
         self.dispatch();
-        let inbox = Arc::clone(&self.ctx.inbox);
+        let (inbox, metrics) = (Arc::clone(&self.ctx.inbox), Arc::clone(&self.ctx.metrics));
         let (mut taken, mut wakeup) = (Vec::new(), ReusableTimer::new());
         loop {
             self.wait(&mut wakeup).await;
@@ -191,6 +191,7 @@ impl Driver {
                 break;
             }
             let (began, mut stop) = (clock::now(), false);
+            let _span = metrics.cpu.driver.span();
             for work in taken.drain(..) {
                 match work {
                     Work::Requests(writes) => self.on_writes(clock::now(), writes),
@@ -240,8 +241,7 @@ impl Driver {
                     || !self.batcher.is_empty()
                     || shards.any(|s| s.replica.read().has_pending_writes())
             });
-            let busy = &self.ctx.metrics.stages.driver;
-            busy.add(clock::now().since(began));
+            metrics.stages.driver.add(clock::now().since(began));
             if stop {
                 break;
             }

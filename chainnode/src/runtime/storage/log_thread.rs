@@ -131,7 +131,9 @@ impl LogThread {
         let mut taken = Vec::new();
         let mut trimmed = clock::now();
         let mut trim_every = TRIM_EVERY_TIGHT;
+        let metrics = Arc::clone(&self.metrics);
         while self.queue.0.take(&mut taken, Some(trim_every)) {
+            let _span = metrics.cpu.log.span();
             trim_every = if self.space.is_tight() {
                 TRIM_EVERY_TIGHT
             } else {

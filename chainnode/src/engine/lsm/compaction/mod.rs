@@ -27,7 +27,7 @@ use parking_lot::{FairMutex, Mutex};
 
 use self::policy::{DiskSize, Garbage, ScanCredit};
 use self::step::Step;
-use super::super::{CompactionProgress, EngineStats};
+use super::super::{CompactionProgress, CpuTime, EngineStats};
 use super::error::Error;
 use super::keys::{
     KeySpan, SAMPLE, {self},
@@ -152,6 +152,7 @@ pub(super) struct Compactor {
     failure: Mutex<Option<String>>,
     /// The statistics of compactions and write stalls. The lock is never held during I/O.
     pub(super) stats: Mutex<EngineStats>,
+    pub(super) cpu: CpuTime,
 }
 
 impl Compactor {
@@ -162,6 +163,7 @@ impl Compactor {
             is_stopping: AtomicBool::new(false),
             failure: Mutex::new(None),
             stats: Mutex::default(),
+            cpu: CpuTime::default(),
         }
     }
 
@@ -358,6 +360,7 @@ impl Compactor {
 
     /// Runs one step, and returns whether there was any work.
     fn step(&self, schedule: &mut Schedule) -> Result<bool, Error> {
+        let _span = self.cpu.span();
         self.check()?;
         let done = self.storage.sync_version().and_then(|()| {
             self.plan(schedule);

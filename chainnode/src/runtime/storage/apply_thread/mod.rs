@@ -192,7 +192,9 @@ impl ApplyThread {
         }
         let mut taken = Vec::new();
         let mut flushed_at = clock::now();
+        let metrics = Arc::clone(&self.metrics);
         while self.queue.inbox.take(&mut taken, Some(self.idle_timeout())) {
+            let _span = metrics.cpu.apply.span();
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
             if !work.is_empty() && self.merging.is_empty() {
                 self.wait_for_more(&mut work, &mut taken);
@@ -215,7 +217,7 @@ impl ApplyThread {
                 }
                 Ok(())
             });
-            self.metrics.stages.apply.add(clock::now().since(began));
+            metrics.stages.apply.add(clock::now().since(began));
             // A full disk loses nothing, and a later iteration retries.
             if let Err(why) = done
                 && !matches!(why, EngineError::Full { .. })
