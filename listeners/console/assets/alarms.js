@@ -24,11 +24,14 @@ const LABELS = [
 /** @param {State} state */
 export function showAlarms(state) {
   const { items, pager } = paged("alarms", groupProblems(state), PAGE_SIZE, "most urgent first");
+  const nothing = state.chains.length > 0
+    ? [symbol("ok"), "No alarms, and every chain is healthy."]
+    : [symbol("warn"), "There are no chains yet."];
   show(
     "alarms",
     h("ul", "problems", items.map((group) => groupItem(group, state))),
     pager,
-    items.length === 0 && h("p", "note", symbol("ok"), "No alarms, and every chain is healthy."),
+    items.length === 0 && h("p", "note", ...nothing),
   );
 }
 
@@ -119,9 +122,10 @@ function description({ detail, subject }, state) {
     const texts = explanation?.[field] ?? [];
     return texts.length > 0 ? [h("dt", "", label), ...texts.map((it) => h("dd", "", it))] : [];
   });
+  const hasCommand = subject && !subject.startsWith("master/") && state.leader !== null;
   return [
     detail && h("p", "", h("bdi", "", detail)),
     h("dl", "why", lines),
-    subject && state.leader !== null && h("code", "note", `catena why ${subject}`),
+    hasCommand && h("code", "note", `catena why ${subject}`),
   ];
 }

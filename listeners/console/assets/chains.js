@@ -137,8 +137,8 @@ function row(chain) {
 
 /** @param {Chain} chain */
 function copies(chain) {
-  const wanted = chain.replicas === null ? "" : ` of ${chain.replicas}`;
-  const text = `copies ${chain.copies}${wanted} · floor ${chain.min_copies}`;
+  const wanted = chain.replicas ?? "?";
+  const text = `copies ${chain.copies} of ${wanted} · floor ${chain.min_copies}`;
   return h("p", `copies ${chain.below_floor ? "reason" : "note"}`, text);
 }
 

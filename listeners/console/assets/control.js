@@ -11,14 +11,16 @@ export function showControlPlane(state) {
   const paused = state.paused_controllers.join(", ");
   show(
     "control",
-    h("ul", "masters", state.masters.map((it) => master(it, it.id === state.leader))),
+    h("ul", "masters", state.masters.map((it) => master(it, state.leader))),
     state.masters.length === 0 && h("p", "note", "No masters are configured."),
     paused && h("p", "stale", symbol("warn"), `Paused controllers: ${paused}`),
   );
   show("rollout", state.rollout && [rollout(state.rollout), staleNote(state)]);
 
   const version = count(state.config_version);
-  const effective = state.nodes.filter((it) => it.effective_version === state.config_version);
+  const effective = state.nodes.filter(
+    (it) => it.responds && it.effective_version === state.config_version,
+  );
   const nodes = `in effect on ${count(effective.length)} of ${count(state.nodes.length)} nodes`;
   show(
     "link",
@@ -30,11 +32,13 @@ export function showControlPlane(state) {
 
 /**
  * @param {Master} it
- * @param {boolean} isLeader
+ * @param {string | null} leader
  */
-function master(it, isLeader) {
+function master(it, leader) {
+  const isLeader = it.id === leader;
   const why = it.why || (it.role === "leader" && !isLeader ? "no majority responds" : "");
-  const tone = why && it.role !== "down" ? "warn" : toneOf(it.role);
+  const isInDoubt = why !== "" || leader === null;
+  const tone = isInDoubt && it.role !== "down" ? "warn" : toneOf(it.role);
   const position = `term ${count(it.term)} · applied ${count(it.applied)}`;
   return h(
     "li",

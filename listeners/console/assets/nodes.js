@@ -2,6 +2,7 @@
 
 import { h, show } from "./dom.js";
 import { UNKNOWN, bytes, count, percent, rate } from "./format.js";
+import { conditionOf } from "./problems.js";
 import { badge, paged, problemsFirst, stopNote, symbol, table, toneOf } from "./widgets.js";
 
 /** @import { Space, State, StorageNode } from "./types.js" */
@@ -21,7 +22,8 @@ export function showNodes(state) {
 /** @param {StorageNode} node */
 function urgency(node) {
   if (!node.responds) return "bad";
-  return node.state === "up" && (node.why || isDistrusted(node)) ? "warn" : toneOf(node.state);
+  const condition = conditionOf(node);
+  return condition === "up" && node.why ? "warn" : toneOf(condition);
 }
 
 /** @param {StorageNode} node */
@@ -41,6 +43,8 @@ function row(node, newest) {
     return h("td", { class: "number", title }, isBehind && symbol("warn"), count(value));
   };
   const facts = [node.addr, node.zone && `zone ${node.zone}`, node.program].filter(Boolean);
+  // The leader remembers the last report of a node, which may no longer hold.
+  const inEffect = node.responds ? node : null;
   return h(
     "tr",
     "",
@@ -48,13 +52,14 @@ function row(node, newest) {
     h(
       "td",
       "",
-      badge(node.state),
+      badge(node.state, toneOf(conditionOf(node))),
       isDistrusted(node) && h("p", "reason health", node.health),
       !node.responds && h("p", "reason", "no response"),
       stopNote(node.may_stop),
     ),
-    [node.sent_version || null, node.acked_version, node.effective_version].map(version),
-    h("td", "number", count(node.settings_version)),
+    [node.sent_version || null, node.acked_version].map(version),
+    version(inEffect?.effective_version ?? null),
+    h("td", "number", count(inEffect?.settings_version ?? null)),
     h("td", "number", rate(node.rates?.reads ?? null)),
     h("td", "number", rate(node.rates?.writes ?? null)),
     h("td", { class: "number cpu", title: "100% is one core" }, percent(node.cpu_cores)),

@@ -29,12 +29,14 @@ const LATENCIES = [
 export function showPlots(state) {
   const measured = state.nodes.filter((node) => node.rates).length;
   const nodes = `${measured} of ${state.nodes.length} nodes`;
+  // Without a measured node, the newest sample is of an earlier collection.
+  const current = measured > 0 ? state.samples.at(-1) : undefined;
   show(
     "plots",
     h("h2", "", "Throughput ", h("small", "", `requests per second on ${nodes}`)),
-    plot(state, RATES, linearAxis, rate),
+    plot(state, current, RATES, linearAxis, rate),
     h("h2", "", "Latency ", h("small", "", "measured on the nodes, log scale")),
-    plot(state, LATENCIES, logAxis, duration),
+    plot(state, current, LATENCIES, logAxis, duration),
   );
 }
 
@@ -64,11 +66,12 @@ function logAxis(values) {
 
 /**
  * @param {State} state
+ * @param {Sample | undefined} current
  * @param {Series} series
  * @param {(values: number[]) => Axis} axisFor
  * @param {(value: number | null) => string} format
  */
-function plot({ samples, collected_at_ms: end }, series, axisFor, format) {
+function plot({ samples, collected_at_ms: end }, current, series, axisFor, format) {
   const valuesOf = (/** @type {keyof Sample} */ field) => samples.flatMap((it) => it[field] ?? []);
   const axis = axisFor(series.flatMap(([field]) => valuesOf(field)));
   const span = Math.max(end - (samples[0]?.since_ms ?? end), SPAN_MS_MIN);
@@ -104,7 +107,7 @@ function plot({ samples, collected_at_ms: end }, series, axisFor, format) {
       "li",
       field,
       h("p", "note", svg("svg", { width: 20, height: 8, "aria-hidden": "true" }, line), label),
-      h("strong", "", format(samples.at(-1)?.[field] ?? null)),
+      h("strong", "", format(current?.[field] ?? null)),
       h("p", "note", "peak ", peak),
     );
   });

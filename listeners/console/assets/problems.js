@@ -1,4 +1,5 @@
-// Finds the alarms and the unhealthy nodes and chains, and groups them by cause. Draws nothing.
+// Finds the alarms, the unhealthy processes and chains, and what cannot be checked, and groups them
+// by cause. Draws nothing.
 //
 // A status names no causes, so they are inferred. A problem without a known cause is grouped only
 // with problems that read alike, and no problem is left out.
@@ -6,7 +7,7 @@
 import { count } from "./format.js";
 import { problemsFirst, toneOf } from "./widgets.js";
 
-/** @import { Alarm, Chain, State, StorageNode } from "./types.js" */
+/** @import { Alarm, Chain, Master, State, StorageNode } from "./types.js" */
 /** @import { Tone } from "./widgets.js" */
 
 /**
@@ -14,7 +15,7 @@ import { problemsFirst, toneOf } from "./widgets.js";
  * @property {Tone} tone
  * @property {string} title
  * @property {string} detail
- * @property {string | null} subject The target of `catena why`.
+ * @property {string | null} subject Such as `node/3`.
  * @property {number | null} [sinceMs]
  * @property {string} kind Equal for problems that differ only in their subject.
  * @property {string} plural The title of several such problems, after their number.
@@ -33,6 +34,7 @@ import { problemsFirst, toneOf } from "./widgets.js";
 
 /** The kind of all lost nodes. A short chain does not show which of them was its member. */
 const LOST = "lost";
+const MASTER_DOWN = "master down";
 /** The reasons of a chain from which a member was removed. */
 const SHORTENED = /desired members|under-replicated|leases of an older epoch/;
 /** The masters' alarms, which repeat a problem of their subject. */
@@ -64,7 +66,8 @@ export function groupProblems(state) {
     return { ...ofAlarm(alarm), cause: about?.kind === LOST ? LOST : about?.cause };
   });
 
-  const groups = assemble([...alarms, ...nodes.values(), ...chains]);
+  const masters = state.masters.filter((it) => it.role === "down" || it.why).map(ofMaster);
+  const groups = assemble([...alarms, ...masters, ...nodes.values(), ...chains, ...gaps(state)]);
   const zone = lost[0]?.zone;
   const together = groups.find((group) => group.key === LOST);
   if (together && zone && lost.length > 1 && lost.every((node) => node.zone === zone)) {
@@ -74,17 +77,78 @@ export function groupProblems(state) {
 }
 
 /**
+ * Returns true if the cluster has masters, but what only their leader knows is missing.
+ * @param {State} state
+ */
+export function lacksLeader({ leader, masters }) {
+  return leader === null && masters.length > 0;
+}
+
+/**
+ * Returns true if a node should respond and does not. A drained one may be switched off.
+ * @param {StorageNode} node
+ */
+export function isSilent({ state, responds }) {
+  return !responds && state !== "drained";
+}
+
+/**
+ * Returns a node's state, or what is wrong with a node that the leader still counts as up.
+ * @param {StorageNode} node
+ */
+export function conditionOf({ state, responds, health }) {
+  if (state !== "up") return state;
+  if (!responds) return "unreachable";
+  return health === null || health === "healthy" ? state : health;
+}
+
+/**
+ * Returns what cannot be checked, because a list without it would read as good news.
+ * @param {State} state
+ * @returns {Problem[]}
+ */
+function gaps(state) {
+  const cause = lacksLeader(state) ? MASTER_DOWN : LOST;
+  /** @type {(title: string, detail: string) => Problem} */
+  const gap = (title, detail) => (
+    { tone: "unknown", title, detail, subject: null, kind: title, plural: title, cause }
+  );
+  return [
+    lacksLeader(state) &&
+      gap("The masters' alarms are unknown", "Only a leader notices a chain that is too short."),
+    state.quotas.some((quota) => quota.state === "unknown") &&
+      gap("The use of quotas is unknown", "A full quota refuses writes even without an alarm."),
+  ].filter((it) => it !== false);
+}
+
+/**
+ * @param {Master} master
+ * @returns {Problem}
+ */
+function ofMaster({ id, role, why }) {
+  const state = role === "down" ? role : "outside the quorum";
+  return {
+    tone: toneOf(state),
+    title: `master ${id} is ${state}`,
+    detail: why,
+    subject: `master/${id}`,
+    kind: role === "down" ? MASTER_DOWN : `master ${shape(why)}`,
+    plural: `masters are ${state}`,
+  };
+}
+
+/**
  * @param {StorageNode} node
  * @param {boolean} hasAlarm
  * @returns {Problem}
  */
-function ofNode({ id, state, responds, why }, hasAlarm) {
+function ofNode(node, hasAlarm) {
+  const { id, why } = node;
+  const state = conditionOf(node);
   const problem = { title: `node ${id} is ${state}`, detail: why, subject: `node/${id}` };
-  // A drained node may be switched off, and no chain misses it.
-  if (state === "down" || (!responds && state !== "drained")) {
-    const title = state === "up" ? `node ${id} is unreachable` : problem.title;
+  if (state === "down" || isSilent(node)) {
     const tone = state === "down" ? "bad" : "warn";
-    return { ...problem, title, tone, kind: LOST, plural: "nodes are unreachable" };
+    return { ...problem, tone, kind: LOST, plural: "nodes are unreachable" };
   }
   // A node that is up can still refuse a config.
   const tone = toneOf(state) === "ok" && why && !hasAlarm ? "warn" : toneOf(state);

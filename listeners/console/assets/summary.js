@@ -2,6 +2,7 @@
 
 import { byId, h, show } from "./dom.js";
 import { count, duration, time } from "./format.js";
+import { conditionOf, isSilent, lacksLeader } from "./problems.js";
 import { badge, problemsFirst, symbol, toneOf } from "./widgets.js";
 
 /** @import { Feed } from "./feed.js" */
@@ -51,8 +52,7 @@ function leaderNotice(state) {
     "warn",
     state.masters.length > 0 ? "No leading master responds." : "The cluster has no masters.",
     "Healthy chains keep serving, but no failed node is replaced. This page comes from the nodes " +
-      "alone: sent versions, the masters' alarms, explanations and the desired length of chains " +
-      "are unavailable, and events and rollouts are not updated.",
+      "alone.",
   );
 }
 
@@ -67,27 +67,41 @@ function notice(tone, title, text) {
 
 /** @param {State} state */
 export function showSummary(state) {
-  const { alarms, control_plane: controlPlane } = state;
+  const { control_plane: controlPlane } = state;
   const responding = state.masters.filter((master) => master.role !== "down").length;
   const leader = state.leader === null ? "no leader" : `master ${state.leader} leads`;
-  const names = [...new Set(alarms.map((alarm) => alarm.name))].join(", ");
-  const quiet = state.leader === null ? "none on the responding nodes" : "none raised";
   const masters = `of ${state.masters.length} respond`;
+  const chains = state.chains.map((chain) => chain.state);
+  const doubt = lacksLeader(state) ? "desired lengths are unknown" : "";
   show(
     "summary",
-    statesTile("Chains", state.chains.map((chain) => chain.state), "healthy"),
-    statesTile("Nodes", state.nodes.map((node) => node.state), "up"),
+    statesTile("Chains", chains, "healthy", doubt),
+    statesTile("Nodes", state.nodes.map(conditionOf), "up"),
     tile("Masters", toneOf(controlPlane), responding, masters, `${controlPlane}, ${leader}`),
-    tile("Alarms", alarms.length > 0 ? "bad" : "ok", alarms.length, "active", names || quiet),
+    alarmsTile(state),
     backupTile(state.backup),
   );
 }
 
+/** @param {State} state */
+function alarmsTile(state) {
+  const { alarms, nodes, masters } = state;
+  const names = [...new Set(alarms.map((alarm) => alarm.name))].join(", ");
+  // Each process reports its own alarms.
+  const silent = nodes.filter(isSilent).length + masters.filter((it) => it.role === "down").length;
+  const processes = `${count(silent)} of ${count(nodes.length + masters.length)} processes`;
+  const missing = lacksLeader(state) ? "the masters" : silent > 0 && processes;
+  const note = [names, missing && `unknown for ${missing}`].filter(Boolean).join("; ");
+  if (alarms.length > 0) return tile("Alarms", "bad", alarms.length, "active", note);
+  if (missing) return tile("Alarms", "unknown", 0, "known", note);
+  return tile("Alarms", "ok", 0, "active", "none raised");
+}
+
 /** @param {State["backup"]} backup */
 function backupTile({ state, age_ms: ageMs, why }) {
-  /** @type {Record<typeof state, Tone>} */
-  const tones = { none: "warn", current: "ok", stale: "bad", incomplete: "bad", unknown: "warn" };
-  const tone = state === "current" && why ? "warn" : tones[state];
+  /** @type {Partial<Record<typeof state, Tone>>} */
+  const tones = { current: why ? "warn" : "ok", stale: "bad", incomplete: "bad" };
+  const tone = tones[state] ?? toneOf(state);
   if (ageMs === null) return tile("Backup", tone, state, "", why);
   const age = duration(Math.ceil(ageMs / 1000) * 1000);
   return tile("Backup", tone, age, "old", why || "every shard can be restored up to then");
@@ -97,14 +111,16 @@ function backupTile({ state, age_ms: ageMs, why }) {
  * @param {string} title
  * @param {string[]} states
  * @param {string} good
+ * @param {string} doubt The reason why the good state may hide a problem.
  */
-function statesTile(title, states, good) {
+function statesTile(title, states, good, doubt = "") {
   const total = (/** @type {string} */ state) => states.filter((it) => it === state).length;
   const others = problemsFirst([...new Set(states)].filter((it) => it !== good), toneOf);
   const text = others.map((state) => `${count(total(state))} ${state}`).join(", ");
-  const tone = toneOf(others[0] ?? (states.length > 0 ? good : "missing"));
-  const fine = states.length > 0 ? "no problems" : "none yet";
-  return tile(title, tone, total(good), `of ${count(states.length)} ${good}`, text || fine);
+  const best = doubt ? "unknown" : good;
+  const tone = toneOf(others[0] ?? (states.length > 0 ? best : "missing"));
+  const note = states.length > 0 ? text || doubt || `all are ${good}` : "none yet";
+  return tile(title, tone, total(good), `of ${count(states.length)} ${good}`, note);
 }
 
 /**

@@ -3,18 +3,19 @@
 import { h } from "./dom.js";
 import { count, time } from "./format.js";
 
-/** @typedef {"ok" | "busy" | "warn" | "bad"} Tone */
+/** @typedef {"ok" | "busy" | "unknown" | "warn" | "bad"} Tone */
 
 /** Each tone has a symbol, so that no state is shown by color alone. */
-export const SYMBOLS = { ok: "✓", busy: "↻", warn: "!", bad: "✕" };
+export const SYMBOLS = { ok: "✓", busy: "↻", unknown: "?", warn: "!", bad: "✕" };
 
 /** @type {Tone[]} Most urgent first. */
-const URGENCY = ["bad", "warn", "busy", "ok"];
+const URGENCY = ["bad", "warn", "unknown", "busy", "ok"];
 
 /** @type {Record<Exclude<Tone, "warn">, string[]>} Any other state is a warning. */
 const STATES = {
   ok: ["ok", "healthy", "up", "leader", "follower", "done"],
   busy: ["reconfiguring", "draining", "drained", "learner", "running"],
+  unknown: ["unknown"],
   bad: ["blocked", "down", "unreachable", "full", "rolled-back"],
 };
 

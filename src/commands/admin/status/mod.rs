@@ -159,7 +159,8 @@ fn control_plane_warning(status: &ClusterStatus) -> Option<&'static str> {
         }
         _ => {
             "the control plane is unreachable: healthy chains keep serving, but there is no failover \
-             until a majority of the masters is back, and under-replicated chains are not detected"
+             until a majority of the masters is back, and under-replicated chains are not detected; \
+             the masters' alarms, such as QUOTA_FULL, are unknown"
         }
     })
 }
