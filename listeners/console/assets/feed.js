@@ -16,6 +16,8 @@ export class Feed {
   collection = null;
   /** @type {string | null} The reason why the server delivers nothing. */
   failure = null;
+  /** @type {string | null} The reason why the server no longer accepts the login. */
+  denial = null;
   isPaused = false;
   #failures = 0;
   #tag = "";
@@ -28,11 +30,11 @@ export class Feed {
   }
 
   /**
-   * Polls while the page is visible and not paused. Never returns.
+   * Polls while the page is visible and not paused, until the login is refused.
    * @param {() => void} onTick Called after each turn.
    */
   async run(onTick) {
-    for (;;) {
+    while (this.denial === null) {
       if (!document.hidden && !this.isPaused) await this.#poll();
       // A failure to draw must not end the polling.
       setTimeout(onTick);
@@ -58,12 +60,18 @@ export class Feed {
     // `fetch` refuses a URL with credentials, which the page's own may have.
     const url = new URL("console/state", location.origin + location.pathname);
     const response = await fetch(url, {
-      headers: this.#tag ? { "if-none-match": this.#tag } : {},
+      // Without the first header, a refusal would wait behind the browser's login dialog.
+      headers: { "x-requested-with": "fetch", ...(this.#tag && { "if-none-match": this.#tag }) },
       signal: AbortSignal.timeout(TIMEOUT_MS),
     });
     if (response.status === 202 || response.status === 304) return;
     if (!response.ok) {
       const reason = (await response.text()).slice(0, 300).trim();
+      if (response.status === 401 || response.status === 403) {
+        this.denial = reason;
+        this.state = this.collection = null;
+        return;
+      }
       throw new Refusal(`responds with status ${response.status} (${reason})`);
     }
     /** @type {State | FailedCollection} */

@@ -9,7 +9,7 @@ import { Feed } from "./feed.js";
 import { showNodes } from "./nodes.js";
 import { showPlots } from "./plots.js";
 import { showQuotas } from "./quotas.js";
-import { showHeader, showSummary } from "./summary.js";
+import { showHeader, showLogin, showSummary } from "./summary.js";
 import { choices, pages } from "./widgets.js";
 
 const feed = new Feed();
@@ -73,6 +73,7 @@ byId("theme").addEventListener("click", () => {
 });
 
 feed.run(() => {
-  showHeader(feed);
+  if (feed.denial === null) showHeader(feed);
+  else showLogin(feed.denial);
   if (feed.state !== drawn) draw();
 });

@@ -45,6 +45,21 @@ export function showHeader(feed) {
   show("freshness", state && h("span", "", `collected ${age} ago`), status);
 }
 
+/**
+ * Removes all that the page has shown of the cluster, and asks for a new login.
+ * @param {string} reason
+ */
+export function showLogin(reason) {
+  document.title = "Catena";
+  for (const id of ["identity", "freshness", "main"]) show(id);
+  byId("pause").hidden = true;
+  const request = notice("warn", "Your login is no longer valid.", reason);
+  request.append(h("button", { id: "login", type: "button" }, "Log in"));
+  show("notices", request);
+  // The browser asks for a token when it loads the page.
+  byId("login").addEventListener("click", () => location.reload());
+}
+
 /** @param {State} state */
 function leaderNotice(state) {
   if (state.leader !== null) return null;

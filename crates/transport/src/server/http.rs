@@ -43,9 +43,12 @@ async fn gate(
     // read-only console accepts them.
     let is_console = access::is_console_path(request.uri().path());
     let is_basic = is_console && basic_to_bearer(request.headers_mut());
+    // With this header, a script asks to see a refusal itself. A Basic challenge would make the
+    // browser hold the response back and open its login dialog.
+    let wants_dialog = is_console && !request.headers().contains_key("x-requested-with");
     let caller = match connection.admit(&security, rule, request.headers()) {
         Ok(caller) => caller,
-        Err(refusal) if is_console => return refuse_browser(&refusal, is_basic),
+        Err(refusal) if wants_dialog => return refuse_browser(&refusal, is_basic),
         Err(refusal) => return refuse(&refusal),
     };
     request.headers_mut().remove(access::AUTHORIZATION_HEADER);
