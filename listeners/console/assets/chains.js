@@ -1,9 +1,10 @@
 // The data plane: an overview of all shards, and one page of chains from head to tail.
 
 import { h, show } from "./dom.js";
+import { filterChains } from "./filter.js";
 import { UNKNOWN, bytes, count, duration, rate } from "./format.js";
 import {
-  SYMBOLS, badge, choice, choices, paged, problemsFirst, symbol, table, toneOf,
+  SYMBOLS, badge, choice, choices, key, paged, problemsFirst, symbol, table, toneOf,
 } from "./widgets.js";
 
 /** @import { Chain, Learner, Member, State, Transfer } from "./types.js" */
@@ -32,8 +33,7 @@ const ORDERS = [
  * @param {string} query
  */
 export function showChains({ chains }, query) {
-  const terms = query.toLowerCase().split(/\s+/).filter(Boolean);
-  const matching = chains.filter((chain) => terms.every((term) => matches(chain, term)));
+  const matching = filterChains(chains, query);
   const order = ORDERS.find((it) => it.label === choices.get("chains")) ?? ORDERS[0];
   const { items, pager } = paged("chains", sorted(matching, order), PAGE_SIZE, order.text);
   const buttons = ORDERS.map(({ label }) => {
@@ -45,7 +45,7 @@ export function showChains({ chains }, query) {
   show("overview", chains.length > PAGE_SIZE && overview(chains, new Set(matching)));
   show(
     "chains",
-    table(["Shard", "#Epoch", "Chain", "#Lag", "State"], items.map(row)),
+    table(["Shard", "State", "#Epoch", "#Lag", "Range and chain"], items.map(row)),
     pager,
     items.length === 0 && h("p", "note", empty),
   );
@@ -77,19 +77,6 @@ function urgency(chain) {
 }
 
 /**
- * @param {Chain} chain
- * @param {string} term In lower case.
- */
-function matches(chain, term) {
-  const [, field, value] = /^(shard|node):(\d*)$/.exec(term) ?? [];
-  if (field && !value) return true;
-  if (field === "shard") return String(chain.shard) === value;
-  if (field === "node") return [...chain.members, ...chain.learners].some((m) => m.node === value);
-  const texts = [chain.state, chain.start, chain.end ?? "", chain.why];
-  return String(chain.shard) === term || texts.some((text) => text.toLowerCase().includes(term));
-}
-
-/**
  * The cells are a shortcut for the mouse. The keyboard reaches the same chains through the filter.
  * @param {Chain[]} chains
  * @param {Set<Chain>} matching
@@ -108,12 +95,11 @@ function overview(chains, matching) {
     return h("span", attributes, tone !== "ok" && SYMBOLS[tone]);
   });
   const label = `${count(chains.length)} shards in order of ID, ${size} per cell`;
-  return h("div", { class: "cells", role: "img", "aria-label": label, title: label }, cells);
+  return [h("p", "note", label), h("div", { class: "cells", "aria-hidden": "true" }, cells)];
 }
 
 /** @param {Chain} chain */
 function row(chain) {
-  const key = (/** @type {string} */ text) => h("bdi", { title: text }, text);
   const [start, end] = [chain.start ? key(chain.start) : "−∞", chain.end ? key(chain.end) : "+∞"];
   const replicas = [...chain.members.map(member), ...chain.learners.map(learner)];
   const [writes, reads] = [rate(chain.writes_per_s), rate(chain.reads_per_s)];
@@ -125,13 +111,19 @@ function row(chain) {
       { scope: "row" },
       h("span", "shard", String(chain.shard)),
       h("span", "size", chain.bytes === null ? UNKNOWN : bytes(chain.bytes)),
-      h("span", "range note", "[", start, ", ", end, ")"),
-      h("span", "load note", `${writes} writes/s · ${reads} reads/s`),
+      h("span", "load note", `${writes} writes/s`),
+      h("span", "load note", `${reads} reads/s`),
     ),
+    h("td", "state", badge(chain.state), copies(chain)),
     h("td", "number epoch", String(chain.epoch)),
-    h("td", "wide", h("ol", "chain", replicas), chain.why && h("p", "reason", chain.why)),
-    h("td", { class: "number lag", title: "Records that are not committed" }, count(chain.lag)),
-    h("td", "", badge(chain.state), copies(chain)),
+    h("td", "number lag", count(chain.lag)),
+    h(
+      "td",
+      "wide",
+      h("p", "range note", "[", start, ", ", end, ")"),
+      h("ol", "chain", replicas),
+      chain.why && h("p", "reason", chain.why),
+    ),
   );
 }
 

@@ -1,5 +1,7 @@
 // Builds and updates elements. A string always becomes a text node, and is never parsed as markup.
 
+import { visible } from "./format.js";
+
 /** @typedef {Node | string | false | null | undefined} Child */
 /** @typedef {Record<string, string | number | null>} Attributes */
 
@@ -14,7 +16,7 @@ function fill(element, attributes, children) {
     if (value !== null) element.setAttribute(name, String(value));
   }
   for (const child of children.flat()) {
-    if (child) element.append(child);
+    if (child) element.append(typeof child === "string" ? visible(child) : child);
   }
   return element;
 }

@@ -17,8 +17,8 @@ function item(event) {
   const initiator = h("bdi", "", event.actor || event.controller);
   return h(
     "li",
-    { title: `Event ${event.no}` },
-    h("p", "heading", action, h("span", "note", time(event.at_ms))),
+    "",
+    h("p", "heading", action, h("span", "note", `#${event.no} · ${time(event.at_ms)}`)),
     h("p", "note", initiator, ": ", h("bdi", "", event.cause)),
   );
 }

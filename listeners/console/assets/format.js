@@ -1,4 +1,4 @@
-// Formats numbers, sizes and times. An unknown value is a dash.
+// Formats numbers, sizes, times and text. An unknown value is a dash.
 
 export const UNKNOWN = "–";
 
@@ -7,6 +7,17 @@ const COMPACT = new Intl.NumberFormat("en-US", {
   notation: "compact",
   maximumSignificantDigits: 3,
 });
+
+/** The characters that show nothing, reorder their neighbors, or look like a space. */
+const INVISIBLE = /[\p{Cf}\p{Default_Ignorable_Code_Point}]|[^\S \n]/gu;
+
+/**
+ * Escapes the characters that would make different texts look the same.
+ * @param {string} text
+ */
+export function visible(text) {
+  return text.replace(INVISIBLE, (it) => `\\u{${it.codePointAt(0)?.toString(16)}}`);
+}
 
 /** @param {number | null} value */
 export function count(value) {

@@ -39,8 +39,8 @@ function row(node, newest) {
   /** @param {number | null} value */
   const version = (value) => {
     const isBehind = value !== null && value < newest;
-    const title = isBehind ? `behind version ${newest}` : null;
-    return h("td", { class: "number", title }, isBehind && symbol("warn"), count(value));
+    const note = isBehind && h("p", "note", `newest ${count(newest)}`);
+    return h("td", "number", isBehind && symbol("warn"), count(value), note);
   };
   const facts = [node.addr, node.zone && `zone ${node.zone}`, node.program].filter(Boolean);
   // The leader remembers the last report of a node, which may no longer hold.
@@ -62,7 +62,7 @@ function row(node, newest) {
     h("td", "number", count(inEffect?.settings_version ?? null)),
     h("td", "number", rate(node.rates?.reads ?? null)),
     h("td", "number", rate(node.rates?.writes ?? null)),
-    h("td", { class: "number cpu", title: "100% is one core" }, percent(node.cpu_cores)),
+    h("td", "number cpu", percent(node.cpu_cores)),
     h("td", "number memory", node.memory_bytes === null ? UNKNOWN : bytes(node.memory_bytes)),
     h("td", "disk", node.space ? disk(node.space, node.disk) : UNKNOWN),
   );
@@ -75,10 +75,10 @@ function row(node, newest) {
 function disk(it, alarm) {
   const used = 1 - it.free_bytes / it.total_bytes;
   const tone = alarm ? toneOf(alarm) : "ok";
-  const title = `${Math.round(used * 100)}% of ${bytes(it.total_bytes)} used`;
-  const meter = h("meter", { class: tone, value: used, title, "aria-label": title });
+  const meter = h("meter", { class: tone, value: used, "aria-label": "Use of the disk" });
+  const free = `${bytes(it.free_bytes)} of ${bytes(it.total_bytes)} free`;
   return [
-    h("p", "heading", meter, alarm ? badge(alarm) : null, `${bytes(it.free_bytes)} free`),
+    h("p", "heading", meter, alarm ? badge(alarm) : null, free),
     h("p", "note", `state ${bytes(it.state_bytes)} · log ${bytes(it.log_bytes)}`),
   ];
 }

@@ -2,7 +2,7 @@
 
 import { byId, h, show } from "./dom.js";
 import { UNKNOWN, bytes, count, percent } from "./format.js";
-import { badge, paged, problemsFirst, table, toneOf } from "./widgets.js";
+import { badge, key, paged, problemsFirst, table, toneOf } from "./widgets.js";
 
 /** @import { Quota, State } from "./types.js" */
 
@@ -22,7 +22,7 @@ function row(quota) {
   return h(
     "tr",
     "",
-    h("th", { scope: "row" }, `${quota.kind} `, h("bdi", "", quota.name)),
+    h("th", { scope: "row" }, `${quota.kind} `, key(quota.name)),
     h("td", "", badge(quota.state)),
     [quota.used, quota.limit].map((value) => h("td", "number", amount(quota, value))),
     h("td", "", gauge(quota)),

@@ -17,8 +17,7 @@ export function showHeader(feed) {
   const { state, collection } = feed;
   const server = collection?.served_by.replace("/", " ") ?? "the server";
   if (state) {
-    const cluster = h("code", { title: state.cluster_id }, state.cluster_id.slice(0, 8));
-    show("identity", "cluster ", cluster, ` · served by ${server}`);
+    show("identity", "cluster ", h("code", "", state.cluster_id), ` · served by ${server}`);
     document.title = `Catena · ${server}`;
   }
 

@@ -49,13 +49,21 @@ export function badge(state, tone = toneOf(state)) {
 }
 
 /**
+ * Returns a key or a prefix: whole, with its spaces, and in the order of its bytes.
+ * @param {string} text
+ */
+export function key(text) {
+  return h("bdo", { class: "key", dir: "ltr" }, text);
+}
+
+/**
  * Returns the line that says whether a process may stop now, if a leader has decided that.
  * @param {import("./types.js").Stop | null} stop
  */
 export function stopNote(stop) {
   if (stop === null) return null;
   const text = `may stop: ${stop.verdict}${stop.permit_left_ms ? ", has a permit" : ""}`;
-  return h("p", { class: "note stop", title: stop.why || null }, text);
+  return h("p", "note stop", text, stop.why && ` (${stop.why})`);
 }
 
 /**
@@ -66,8 +74,10 @@ export function table(headers, rows) {
   const cells = headers.map((text) =>
     h("th", { scope: "col", class: text[0] === "#" ? "number" : null }, text.replace("#", "")),
   );
-  const head = h("thead", "", h("tr", "", cells));
-  return h("div", "scroll", h("table", "", head, h("tbody", "", rows)));
+  for (const row of rows) {
+    cells.forEach((cell, at) => row.children[at]?.setAttribute("data-label", cell.textContent));
+  }
+  return h("table", "", h("thead", "", h("tr", "", cells)), h("tbody", "", rows));
 }
 
 /** @type {Map<string, string>} The order or the content that the user has chosen for each list. */

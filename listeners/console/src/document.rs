@@ -13,9 +13,6 @@ use serde_json::{Value, json};
 use crate::leader::{LeaderDetails, subject_of};
 use crate::traffic::{Rates, Sample, Traffic};
 
-/// The part of a shard boundary that is shown. A key may have 4 KiB.
-const KEY_BYTES_MAX: usize = 96;
-
 pub(crate) fn build(
     view: &ClusterView,
     status: &ClusterStatus,
@@ -85,20 +82,13 @@ fn extend_chain(chain: &mut Value, summary: &ChainSummary) {
     for list in ["members", "learners"] {
         items(chain, list).for_each(|replica| quote(&mut replica["node"]));
     }
-    chain["start"] = key(&summary.start).into();
-    chain["end"] = summary.end.as_deref().map(key).into();
+    chain["start"] = printable(&summary.start).into();
+    chain["end"] = summary.end.as_deref().map(printable).into();
     // The first member that responds is the furthest ahead. Its own two positions give the chain's
     // lag, because the positions of different members are read at different moments.
     let first = summary.members.iter().find_map(|it| it.replica.as_ref());
     let lag = first.map(|replica| replica.last_seq.saturating_sub(replica.commit_seq));
     chain["lag"] = lag.into();
-}
-
-fn key(key: &[u8]) -> String {
-    match key.split_at_checked(KEY_BYTES_MAX) {
-        Some((start, [_, ..])) => printable(start) + "…",
-        _ => printable(key),
-    }
 }
 
 fn explanation(why: &wire::WhyResponse) -> Value {

@@ -28,9 +28,9 @@ macro_rules! assets {
 
 /// The files below `/console/`, by name.
 const ASSETS: &[(&str, &str)] = assets!(
-    "alarms.js" "chains.js" "control.js" "dom.js" "events.js" "feed.js" "format.js" "main.js"
-    "nodes.js" "plots.js" "problems.js" "quotas.js" "summary.js" "widgets.js" "icon.svg" "page.css"
-    "panels.css"
+    "alarms.js" "chains.js" "control.js" "dom.js" "events.js" "feed.js" "filter.js" "format.js"
+    "main.js" "nodes.js" "plots.js" "problems.js" "quotas.js" "summary.js" "widgets.js" "icon.svg"
+    "page.css" "panels.css"
 );
 
 pub(crate) fn routes(cache: Arc<Cache>) -> Router {

@@ -216,7 +216,7 @@ fn the_document_has_rates_lag_and_alarms_without_any_master() {
     assert_eq!(document["chains"][0]["lag"], 5);
     assert_eq!(document["chains"][0]["members"][0]["node"], "1");
     assert_eq!(document["nodes"][0]["id"], "1");
-    let start = format!("\\xff<{}…", "k".repeat(94));
+    let start = format!("\\xff<{}", "k".repeat(200));
     assert_eq!(document["chains"][0]["start"], start);
     assert_eq!(document["alarms"][1]["subject"], "node/2");
     assert_eq!(document["control_plane"], "unreachable");
