@@ -1,6 +1,8 @@
 //! The web console in headless Chromium, against the URL that `catena dev` prints.
 
 mod browser;
+mod knowledge;
+mod reading;
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -23,6 +25,33 @@ fn printed_url(cluster: &Cluster) -> String {
         .find_map(|line| line.strip_prefix("web console: "));
     assert_eq!(url, Some(cluster.ready().console.as_str()), "{output}");
     cluster.ready().console.clone()
+}
+
+/// Opens the console of `dev --secure`, which has one shard, as the user `viewer`.
+fn log_in(browser: &mut Browser, cluster: &Cluster) {
+    let output = cluster.dev_output();
+    let file = output
+        .lines()
+        .find_map(|line| line.split_once("the token in "));
+    let token = std::fs::read_to_string(file.expect(&output).1).expect("a token");
+    // The browser sends these credentials only in response to a challenge.
+    let login = format!("https://viewer:{}@", token.trim());
+    browser.open(&printed_url(cluster).replace("https://", &login));
+    browser.wait_for_text("#summary", "1 of 1 healthy");
+}
+
+/// Passes each further state to the JavaScript function `edit` before the page sees it.
+fn edit_states(browser: &mut Browser, edit: &str) {
+    browser.eval(&format!(
+        "const realFetch = fetch;
+        globalThis.fetch = async (url) => {{
+            const response = await realFetch(url);
+            if (response.status !== 200) return response;
+            const state = await response.json();
+            ({edit})(state);
+            return Response.json(state);
+        }};"
+    ));
 }
 
 /// Waits until shard 1 is drawn with `members` members and no problem. Returns them, head first,
@@ -134,11 +163,7 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
 /// Makes the page see 1,000 copies of the real chain, of which shard 777 is blocked. Shard 300 is
 /// the largest, 400 has the most requests, 500 has the most writes, and 1 is not measured.
 const THOUSAND_SHARDS: &str = "
-    const realFetch = fetch;
-    globalThis.fetch = async (url) => {
-        const response = await realFetch(url);
-        if (response.status !== 200) return response;
-        const state = await response.json();
+    (state) => {
         state.chains = Array.from({ length: 1000 }, (_, at) => ({
             ...state.chains[0],
             shard: at + 1,
@@ -149,8 +174,7 @@ const THOUSAND_SHARDS: &str = "
             writes_per_s: at === 0 ? null : at + 1 === 500 ? 20 : 0,
         }));
         globalThis.addProblems?.(state);
-        return Response.json(state);
-    };";
+    }";
 
 /// Adds two dead nodes and a full disk on two others, with the chains that suffer from each.
 const PROBLEMS: &str = "
@@ -175,17 +199,9 @@ fn after_logging_in_a_thousand_shards_are_usable_by_keyboard_in_both_themes() {
         return;
     };
     let cluster = Cluster::start(&["--secure", "--nodes", "1"]);
-    let output = cluster.dev_output();
-    let file = output
-        .lines()
-        .find_map(|line| line.split_once("the token in "));
-    let token = std::fs::read_to_string(file.expect(&output).1).expect("a token");
-    // The browser sends these credentials only in response to a challenge.
-    let login = format!("https://viewer:{}@", token.trim());
-    browser.open(&printed_url(&cluster).replace("https://", &login));
-    browser.wait_for_text("#summary", "1 of 1 healthy");
+    log_in(&mut browser, &cluster);
 
-    browser.eval(THOUSAND_SHARDS);
+    edit_states(&mut browser, THOUSAND_SHARDS);
     browser.wait_for_text(FIRST_CHAIN, "777");
     assert_eq!(browser.texts("#overview .cell").len(), 1000);
     assert_eq!(browser.texts("#chains tbody tr").len(), 10);
