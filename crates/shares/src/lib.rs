@@ -7,9 +7,11 @@
 //! | Who has recently used far more than another | `recent` | `traffic`, `throttle` |
 //!
 //! This crate does not know what is shared. `docs/internals/fair-shares.md` lists its uses.
+//! [`load`] shows operators who causes the costs.
 
 mod budget;
 mod ledger;
+pub mod load;
 mod memory;
 mod party;
 mod queue;
