@@ -6367,6 +6367,54 @@ impl ::prost::Name for LightClientResponse {
         "/catena.v1.LightClientResponse".into()
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SharedRequestsReport {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub requests: ::prost::alloc::vec::Vec<SharedRequests>,
+}
+impl ::prost::Name for SharedRequestsReport {
+    const NAME: &'static str = "SharedRequestsReport";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SharedRequestsReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SharedRequestsReport".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedRequests {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub is_write: bool,
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+}
+impl ::prost::Name for SharedRequests {
+    const NAME: &'static str = "SharedRequests";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SharedRequests".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SharedRequests".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedRequestsResponse {}
+impl ::prost::Name for SharedRequestsResponse {
+    const NAME: &'static str = "SharedRequestsResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SharedRequestsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SharedRequestsResponse".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdleTimesRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -8916,6 +8964,32 @@ pub mod shares_client {
                 .insert(GrpcMethod::new("catena.v1.Shares", "ReportLightClient"));
             self.inner.unary(req, path, codec).await
         }
+        /// Adds requests that a listener has served with the gets and commits of others to the rates of
+        /// the receiver's shards. Since catena 0.7.
+        pub async fn report_shared_requests(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SharedRequestsReport>,
+        ) -> std::result::Result<
+            tonic::Response<super::SharedRequestsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Shares/ReportSharedRequests",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Shares", "ReportSharedRequests"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -8938,6 +9012,15 @@ pub mod shares_server {
             request: tonic::Request<super::LightClientReport>,
         ) -> std::result::Result<
             tonic::Response<super::LightClientResponse>,
+            tonic::Status,
+        >;
+        /// Adds requests that a listener has served with the gets and commits of others to the rates of
+        /// the receiver's shards. Since catena 0.7.
+        async fn report_shared_requests(
+            &self,
+            request: tonic::Request<super::SharedRequestsReport>,
+        ) -> std::result::Result<
+            tonic::Response<super::SharedRequestsResponse>,
             tonic::Status,
         >;
     }
@@ -9046,6 +9129,51 @@ pub mod shares_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportLightClientSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Shares/ReportSharedRequests" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportSharedRequestsSvc<T: Shares>(pub Arc<T>);
+                    impl<
+                        T: Shares,
+                    > tonic::server::UnaryService<super::SharedRequestsReport>
+                    for ReportSharedRequestsSvc<T> {
+                        type Response = super::SharedRequestsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SharedRequestsReport>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Shares>::report_shared_requests(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportSharedRequestsSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -11160,6 +11288,12 @@ pub struct NodeUsage {
     /// The node's `memory_budget`; 0 before catena 0.6.
     #[prost(uint64, tag = "9")]
     pub memory_budget_bytes: u64,
+    /// Reads and writes that the node's listeners have served without a request of their own, so
+    /// that they are in neither `client_reads` nor `requests`.
+    #[prost(uint64, tag = "10")]
+    pub shared_reads: u64,
+    #[prost(uint64, tag = "11")]
+    pub shared_writes: u64,
 }
 impl ::prost::Name for NodeUsage {
     const NAME: &'static str = "NodeUsage";
@@ -12615,6 +12749,226 @@ impl ::prost::Name for SetMinCopiesResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.SetMinCopiesResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// Each list has at least its first `limit` entries by requests, and by bytes. At most 100.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+impl ::prost::Name for TopRequest {
+    const NAME: &'static str = "TopRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TopRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TopRequest".into()
+    }
+}
+/// The requests that the node's own clients have sent. Rates are estimated from a sample.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopResponse {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(double, tag = "2")]
+    pub requests_per_s: f64,
+    /// The bytes of requests and responses.
+    #[prost(double, tag = "3")]
+    pub bytes_per_s: f64,
+    #[prost(message, repeated, tag = "4")]
+    pub keys: ::prost::alloc::vec::Vec<TopEntry>,
+    #[prost(message, repeated, tag = "5")]
+    pub prefixes: ::prost::alloc::vec::Vec<TopEntry>,
+    #[prost(message, repeated, tag = "6")]
+    pub users: ::prost::alloc::vec::Vec<TopEntry>,
+    #[prost(message, repeated, tag = "7")]
+    pub connections: ::prost::alloc::vec::Vec<TopEntry>,
+    #[prost(message, repeated, tag = "8")]
+    pub slowest: ::prost::alloc::vec::Vec<SlowRequest>,
+    /// True if keys were left out because the caller may not read them.
+    #[prost(bool, tag = "9")]
+    pub has_hidden_keys: bool,
+}
+impl ::prost::Name for TopResponse {
+    const NAME: &'static str = "TopResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TopResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TopResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopEntry {
+    /// Set for a key or a prefix.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<TopKey>,
+    /// Set for a connection. For a user, it is one of its connections.
+    #[prost(message, optional, tag = "2")]
+    pub client: ::core::option::Option<TopClient>,
+    #[prost(double, tag = "3")]
+    pub requests_per_s: f64,
+    #[prost(double, tag = "4")]
+    pub bytes_per_s: f64,
+}
+impl ::prost::Name for TopEntry {
+    const NAME: &'static str = "TopEntry";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TopEntry".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TopEntry".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopKey {
+    /// The API in which clients have named the key: `native`, `redis` or `etcd`.
+    #[prost(string, tag = "1")]
+    pub api: ::prost::alloc::string::String,
+    /// The native key, which for a listener begins with the prefix of a database or a namespace.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub row: ::prost::bytes::Bytes,
+    /// The length of that prefix.
+    #[prost(uint32, tag = "3")]
+    pub name_offset: u32,
+    /// True if `row` is a prefix, or the start of a long key.
+    #[prost(bool, tag = "4")]
+    pub partial: bool,
+}
+impl ::prost::Name for TopKey {
+    const NAME: &'static str = "TopKey";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TopKey".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TopKey".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopClient {
+    /// As in `TopKey`.
+    #[prost(string, tag = "1")]
+    pub api: ::prost::alloc::string::String,
+    /// A number that no other connection has had since the node started.
+    #[prost(uint64, tag = "2")]
+    pub connection: u64,
+    /// The client's IP address and port.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// Such as `user/alice`; empty if the client is anonymous.
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    /// The name from Redis's `CLIENT SETNAME`.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for TopClient {
+    const NAME: &'static str = "TopClient";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.TopClient".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.TopClient".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowRequest {
+    #[prost(message, optional, tag = "1")]
+    pub client: ::core::option::Option<TopClient>,
+    /// The name of the method or the command.
+    #[prost(string, tag = "2")]
+    pub operation: ::prost::alloc::string::String,
+    /// The first of its keys.
+    #[prost(message, repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<TopKey>,
+    /// The Unix time of its end.
+    #[prost(uint64, tag = "4")]
+    pub ended_ms: u64,
+    /// The parts of its time.
+    #[prost(message, repeated, tag = "5")]
+    pub stages: ::prost::alloc::vec::Vec<RequestStage>,
+}
+impl ::prost::Name for SlowRequest {
+    const NAME: &'static str = "SlowRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SlowRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SlowRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestStage {
+    /// `queue`, `read`, `disk`, `commit` or `reply`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub duration_us: u64,
+}
+impl ::prost::Name for RequestStage {
+    const NAME: &'static str = "RequestStage";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.RequestStage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.RequestStage".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DisconnectRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(oneof = "disconnect_request::Target", tags = "2, 3")]
+    pub target: ::core::option::Option<disconnect_request::Target>,
+}
+/// Nested message and enum types in `DisconnectRequest`.
+pub mod disconnect_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        /// The number of a connection, from `TopClient`.
+        #[prost(uint64, tag = "2")]
+        Connection(u64),
+        /// A user, such as `user/alice`.
+        #[prost(string, tag = "3")]
+        User(::prost::alloc::string::String),
+    }
+}
+impl ::prost::Name for DisconnectRequest {
+    const NAME: &'static str = "DisconnectRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.DisconnectRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.DisconnectRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DisconnectResponse {
+    /// The number of connections that were closed.
+    #[prost(uint64, tag = "1")]
+    pub closed: u64,
+}
+impl ::prost::Name for DisconnectResponse {
+    const NAME: &'static str = "DisconnectResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.DisconnectResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.DisconnectResponse".into()
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -15840,6 +16194,366 @@ pub mod copies_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.Copies";
     impl<T> tonic::server::NamedService for CopiesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod load_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The clients that cause a node's load. Served by nodes, and needs no master. Since catena 0.7.
+    #[derive(Debug, Clone)]
+    pub struct LoadClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> LoadClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LoadClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            LoadClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the busiest keys, prefixes, users and connections of the last five seconds, and the
+        /// slowest requests of the last minute. It leaves out the keys that the caller may not read.
+        pub async fn top(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Load/Top");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Load", "Top"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Closes a client's connection, or all connections of a user. They may connect again.
+        pub async fn disconnect(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DisconnectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DisconnectResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Load/Disconnect",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Load", "Disconnect"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod load_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with LoadServer.
+    #[async_trait]
+    pub trait Load: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the busiest keys, prefixes, users and connections of the last five seconds, and the
+        /// slowest requests of the last minute. It leaves out the keys that the caller may not read.
+        async fn top(
+            &self,
+            request: tonic::Request<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status>;
+        /// Closes a client's connection, or all connections of a user. They may connect again.
+        async fn disconnect(
+            &self,
+            request: tonic::Request<super::DisconnectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DisconnectResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The clients that cause a node's load. Served by nodes, and needs no master. Since catena 0.7.
+    #[derive(Debug)]
+    pub struct LoadServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> LoadServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for LoadServer<T>
+    where
+        T: Load,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Load/Top" => {
+                    #[allow(non_camel_case_types)]
+                    struct TopSvc<T: Load>(pub Arc<T>);
+                    impl<T: Load> tonic::server::UnaryService<super::TopRequest>
+                    for TopSvc<T> {
+                        type Response = super::TopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Load>::top(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TopSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Load/Disconnect" => {
+                    #[allow(non_camel_case_types)]
+                    struct DisconnectSvc<T: Load>(pub Arc<T>);
+                    impl<T: Load> tonic::server::UnaryService<super::DisconnectRequest>
+                    for DisconnectSvc<T> {
+                        type Response = super::DisconnectResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DisconnectRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Load>::disconnect(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DisconnectSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for LoadServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Load";
+    impl<T> tonic::server::NamedService for LoadServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

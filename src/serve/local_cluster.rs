@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_chainnode::runtime::LocalPipes;
+use catena_chainnode::runtime::{Load, LocalPipes};
 use catena_client::{ByteStream, Client, Connector, LocalPipe, Options, Transport};
 use catena_proto::access::Identity;
 use catena_proto::call::CallResponse;
@@ -37,6 +37,7 @@ pub(super) struct LocalCluster {
     /// Set once the node has started.
     pub(super) pipes: Arc<OnceLock<LocalPipes>>,
     pub(super) rates: UserRates,
+    pub(super) load: Arc<Load>,
 }
 
 impl LocalCluster {
@@ -48,6 +49,7 @@ impl LocalCluster {
             node: start.node,
             pipes: Arc::default(),
             rates: UserRates::default(),
+            load: Arc::default(),
         }
     }
 

@@ -58,6 +58,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let me = Identity::Node(start.node);
     options.http_routes = super::console(me, &start.advertise, &start.common, &security);
     options.security = security;
+    options.load = cluster.load.clone();
     let mut metrics = Registry::default();
     resp.iter().for_each(|resp| resp.register(&mut metrics));
     etcd.iter().for_each(|etcd| etcd.register(&mut metrics));

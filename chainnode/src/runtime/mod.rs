@@ -53,6 +53,8 @@ pub(crate) mod server;
 pub(crate) mod state;
 pub(crate) mod storage;
 
+pub use catena_shares::load::{Load, Remote};
+
 pub use self::base::limits::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
 pub use self::config::fault_switch::TESTING;
 pub use self::config::store::stored_config;

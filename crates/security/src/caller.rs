@@ -8,7 +8,7 @@ use catena_proto::access::{
     AUTHORIZATION_HEADER, Action, FORWARDED_FOR_HEADER, FORWARDED_KEY_HEADER, Identity, Rule,
     SessionOwner, Token,
 };
-use catena_proto::call::CLIENT_HEADER;
+use catena_proto::call::{CLIENT_HEADER, FORWARDED_HEADER, LISTENER_HEADER};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::{KeyRange, printable};
 use catena_proto::turn::GrantRequest;
@@ -37,6 +37,8 @@ struct Call {
     streamed: OnceLock<KeyRange>,
     /// The number in [`CLIENT_HEADER`], which proves nothing.
     client: OnceLock<u64>,
+    /// Set if a plaintext request says that it comes from a node, which it cannot prove.
+    claims_node: OnceLock<()>,
 }
 
 /// A snapshot of a caller's rights, for checking many actions with one lookup.
@@ -68,6 +70,10 @@ impl Security {
         if let Some(number) = client.and_then(|text| text.to_str().ok()?.parse().ok()) {
             caller.0.client.get_or_init(|| number);
         }
+        let has = |name| headers.contains_key(name);
+        if !is_tls && (has(FORWARDED_HEADER) || has(LISTENER_HEADER)) {
+            caller.0.claims_node.get_or_init(|| ());
+        }
         Ok(caller)
     }
 
@@ -89,6 +95,7 @@ impl Security {
             identity,
             streamed: OnceLock::new(),
             client: OnceLock::new(),
+            claims_node: OnceLock::new(),
         }));
         (caller, principal)
     }
@@ -155,6 +162,7 @@ impl Default for Caller {
             identity: None,
             streamed: OnceLock::new(),
             client: OnceLock::new(),
+            claims_node: OnceLock::new(),
         }))
     }
 }
@@ -199,6 +207,14 @@ impl Caller {
     #[must_use]
     pub fn is_forwarded(&self) -> bool {
         matches!(self.0.proof, Proof::Forwarded { .. })
+    }
+
+    /// Returns true if a process of the cluster sends the request, for itself or for a client.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        self.is_forwarded()
+            || self.identity().is_some_and(Identity::is_process)
+            || self.0.claims_node.get().is_some()
     }
 
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use catena_proto::access::{FORWARDED_FOR_HEADER, Identity};
+use catena_proto::call::LISTENER_HEADER;
 use catena_proto::codec::ALPN_PIPE;
 use catena_proto::ids::NodeId;
 use catena_security::{Peer, Security};
@@ -74,6 +75,7 @@ impl Delegate {
 
     /// Names the caller in the headers of a call.
     pub fn name_caller(&self, headers: &mut HeaderMap) {
+        headers.insert(LISTENER_HEADER, HeaderValue::from_static("1"));
         if let Some(caller) = &self.caller {
             headers.insert(FORWARDED_FOR_HEADER, caller.clone());
         }

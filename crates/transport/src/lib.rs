@@ -24,10 +24,11 @@ mod keepalive;
 mod server;
 mod stream;
 
-pub use self::accept::connection::{Connection, connection_number};
+pub use self::accept::connection::{Connection, remote_of};
 pub use self::accept::handshake::LINK_FIRST_BYTE;
 pub use self::accept::listener::{Listener, bind};
 pub use self::accept::pool::{Pool, open_files_max};
+pub use self::accept::registry::{disconnect, disconnect_user};
 pub use self::delegate::Delegate;
 pub use self::dial::{connect, connect_failure, connect_link, lazy_channel, root_cause};
 pub use self::dns::{connect_tcp, connect_within};

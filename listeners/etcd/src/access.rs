@@ -9,6 +9,7 @@ use std::time::Duration;
 use catena_proto::access::{AccessTable, AccountChange, Identity, Password};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::KeyRange;
+use catena_shares::load::Remote;
 use futures::future::BoxFuture;
 
 use crate::error::Error;
@@ -91,8 +92,8 @@ pub trait Credentials {
     /// Returns true if the connection uses TLS.
     fn is_tls(&self) -> bool;
 
-    /// Returns a number that no other connection of the port has.
-    fn connection_number(&self) -> u64;
+    /// Returns the connection's number, and the client's address.
+    fn remote(&self) -> Remote;
 }
 
 /// The caller of one request.

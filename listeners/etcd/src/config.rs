@@ -8,6 +8,7 @@ use std::time::Duration;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::listener_rows::{ETCD_NAMESPACE_BYTES_MAX, is_etcd_namespace};
 use catena_proto::wire::RecordedOperation;
+use catena_shares::load::Load;
 
 /// The settings of one listener.
 #[derive(Clone, Debug)]
@@ -36,6 +37,8 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// The node's record of range deletes.
     pub recorder: Arc<dyn Recorder>,
+    /// The node's record of its clients' requests.
+    pub load: Arc<Load>,
     /// True if every deletion writes tombstones (K17), whose values are then moved only on demand.
     /// Tests thus reach that state with small requests.
     pub defers_all_deletions: bool,

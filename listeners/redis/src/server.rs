@@ -11,6 +11,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::level::Level;
 use catena_proto::node_quotas::PrefixStatus;
 use catena_proto::quota::QuotaChange;
+use catena_shares::load::{Load, Remote};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -38,12 +39,10 @@ impl Server {
     /// [`INTERNAL_PREFIX`](crate::INTERNAL_PREFIX).
     #[must_use]
     pub fn new(internal: Store, node: Node) -> Self {
+        let mut resources = Resources::new(internal.clone(), node.scale_to_memory, node.version);
+        resources.load = Arc::clone(&node.load);
         Self {
-            resources: Arc::new(Resources::new(
-                internal.clone(),
-                node.scale_to_memory,
-                node.version,
-            )),
+            resources: Arc::new(resources),
             listener: Arc::new(Listener::new(internal, node)),
             phase: watch::Sender::default(),
         }
@@ -88,7 +87,7 @@ impl Server {
     pub fn serve(
         &self,
         socket: Box<dyn Socket>,
-        from: SocketAddr,
+        from: Remote,
         access: Box<dyn Access>,
     ) -> BoxFuture<'static, ()> {
         let listener = Arc::clone(&self.listener);
@@ -155,6 +154,10 @@ pub struct Node {
     pub resident_bytes: fn() -> Option<u64>,
     /// Returns the part of a memory budget, in bytes, that the process can afford.
     pub scale_to_memory: fn(usize) -> usize,
+    /// The node's record of its clients' requests.
+    pub load: Arc<Load>,
+    /// Ends the input of the connection with this number. Returns false if it has ended already.
+    pub disconnect: fn(u64) -> bool,
 }
 
 /// A function that returns the level of the cluster, as the node knows it.

@@ -133,6 +133,8 @@ routes! {
     "/catena.v1.Admin/ThawMasters" Admin;
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
+    "/catena.v1.Load/Top" Status;
+    "/catena.v1.Load/Disconnect" Admin;
     "/catena.v1.Copies/SetMinCopies" Admin;
     "/catena.v1.Copies/SetReplicas" Admin;
     "/catena.v1.Quotas/ChangeQuota" AdminOrProcess;
@@ -170,6 +172,7 @@ routes! {
     "/catena.v1.Recency/IdleTimes" Node;
     "/catena.v1.Sentinels/Probe" Node;
     "/catena.v1.Shares/ReportLightClient" Node;
+    "/catena.v1.Shares/ReportSharedRequests" Node;
     "/catena.v1.Usage/Exchange" Node;
     "/catena.v1.Snapshots/Hold" Node stream;
     "/catena.v1.Control/Subscribe" Node stream;

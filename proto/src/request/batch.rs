@@ -123,14 +123,14 @@ impl Batch {
     }
 
     /// Returns all keys that the batch names, possibly with duplicates.
-    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
         let conditions = self.conditions.iter().map(|c| &c.key);
         let changes = self.all_changes().map(|c| &c.key);
         conditions.chain(changes).chain(&self.reads)
     }
 
     /// Returns the changes of both branches.
-    fn all_changes(&self) -> impl Iterator<Item = &Change> {
+    fn all_changes(&self) -> impl Iterator<Item = &Change> + Clone {
         self.changes.iter().chain(&self.otherwise)
     }
 

@@ -290,6 +290,12 @@ pub const POSITIONS_METADATA: &str = "catena-positions";
 /// The header with a random number that all connections of one client share, for fair shares.
 pub const CLIENT_HEADER: &str = "catena-client";
 
+/// The header of a call that a node forwards. The message has `hops`, but is not decoded yet.
+pub const FORWARDED_HEADER: &str = "catena-forwarded";
+
+/// The header of the requests that a node's listeners send for their clients.
+pub const LISTENER_HEADER: &str = "catena-listener";
+
 /// The `seen` bound that stands for a write without a position, and makes a read linearizable. No log
 /// reaches it, and JSON numbers hold it exactly.
 pub const SEEN_ALL: u64 = (1 << 53) - 1;

@@ -67,6 +67,14 @@ impl KeyRange {
     }
 }
 
+/// Returns true if one of `ranges` has `key` or, with `is_prefix`, all keys that start with it.
+#[must_use]
+pub fn covers(ranges: &[KeyRange], key: &[u8], is_prefix: bool) -> bool {
+    let has_rest = |range: &KeyRange| !range.end.as_ref().is_some_and(|end| end.starts_with(key));
+    let mut ranges = ranges.iter();
+    ranges.any(|range| range.contains(key) && (!is_prefix || has_rest(range)))
+}
+
 /// Formats a key for a table or a message. Escapes invalid UTF-8, control characters and
 /// backslashes.
 #[must_use]
@@ -100,6 +108,19 @@ pub fn is_at_or_after(key: &[u8], start: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_is_covered_only_with_all_its_keys() {
+        let one_key = KeyRange {
+            start: "b/".into(),
+            end: Some(key_after(b"b/")),
+        };
+        let ranges = [KeyRange::prefix("a/".into()), one_key];
+        for (key, is_covered) in [("a", [false; 2]), ("a/", [true; 2]), ("b/", [true, false])] {
+            let covered = [false, true].map(|is_prefix| covers(&ranges, key.as_bytes(), is_prefix));
+            assert_eq!(covered, is_covered, "{key}");
+        }
+    }
 
     #[test]
     fn a_prefix_ends_at_the_successor_of_its_last_byte_below_0xff() {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_chainnode::runtime::Remote;
 use catena_etcd::{
     Account, AccountCheck, Authenticator, Need, {self as etcd},
 };
@@ -74,8 +75,8 @@ impl etcd::Credentials for Access<'_> {
         })
     }
 
-    fn connection_number(&self) -> u64 {
-        self.credentials.connection_number()
+    fn remote(&self) -> Remote {
+        self.credentials.remote()
     }
 
     fn is_tls(&self) -> bool {

@@ -144,6 +144,7 @@ impl BoundListener {
             txn_ops_max: etcd.txn_ops_max,
             request_bytes_max: etcd.request_bytes_max,
             recorder: Arc::<NodeRecorder>::clone(&recorder),
+            load: Arc::clone(&cluster.load),
             scale_to_memory,
             defers_all_deletions: TESTING
                 && std::env::var_os("CATENA_TESTING_ETCD_DEFER").is_some(),

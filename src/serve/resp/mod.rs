@@ -5,13 +5,13 @@ mod access;
 mod metrics;
 mod stores;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_chainnode::runtime::{ProbeHandler, Prober, RunningNode};
+use catena_chainnode::runtime::{ProbeHandler, Prober, Remote, RunningNode};
 use catena_chainnode::{QuotaChanger, RelayError, scale_to_memory};
 use catena_daemon::essential;
 use catena_platform::process::Process;
@@ -109,6 +109,8 @@ impl BoundListener {
             scale_to_memory,
             rejected: Arc::clone(&rejected),
             resident_bytes: || Process::current().resident_memory_bytes(),
+            load: Arc::clone(&cluster.load),
+            disconnect: catena_transport::disconnect,
         };
         let service = Arc::new(Service {
             server: Server::new(stores.internal(), node),
@@ -188,7 +190,7 @@ impl RespService for Service {
     fn serve(
         &self,
         connection: RespConnection,
-        from: SocketAddr,
+        from: Remote,
         login: Login,
     ) -> BoxFuture<'static, ()> {
         let access: Box<dyn Access> = match self.security.tls() {

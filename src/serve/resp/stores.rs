@@ -166,6 +166,7 @@ mod tests {
             node: NodeId::new(1),
             pipes: Arc::default(),
             rates: UserRates::default(),
+            load: Arc::default(),
         };
         let stores = Stores::new(cluster, 2);
         let of = |user| stores.of_user(&identity(user));

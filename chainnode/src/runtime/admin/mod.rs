@@ -1,8 +1,9 @@
-//! The operator-facing services: status, manual compaction, `/metrics` and readiness.
+//! The operator-facing services: status, load, manual compaction, `/metrics` and readiness.
 
 pub(crate) mod compaction;
 #[cfg(feature = "testing")]
 pub(crate) mod failpoints;
+pub(crate) mod load;
 pub(crate) mod metrics_page;
 pub(crate) mod readiness;
 pub(crate) mod recovery;

@@ -10,6 +10,7 @@ use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::ShardId;
 use catena_proto::{limits, wire};
 use catena_security::Security;
+use catena_shares::load::Load;
 use tonic::{Request, Response, Status};
 
 use crate::engine::{EngineError, PageLimit};
@@ -42,6 +43,7 @@ pub(crate) struct AdminContext {
     pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) duplicates: Arc<Duplicates>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) load: Arc<Load>,
 }
 
 /// The `Admin` service.
@@ -254,7 +256,10 @@ fn usage(ctx: &AdminContext) -> wire::NodeUsage {
     let log_bytes = ctx.space.log.lock().bytes;
     let process = Process::current();
     let cpu_time = process.cpu_time().unwrap_or_default();
+    let [shared_reads, shared_writes] = ctx.load.shared_totals();
     wire::NodeUsage {
+        shared_reads,
+        shared_writes,
         requests: Some(ctx.metrics.stats.snapshot().into()),
         client_reads: ctx.metrics.reads.get(),
         disk_total_bytes: space.total_bytes,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use catena_proto::call::FORWARDED_HEADER;
 use catena_proto::ids::NodeId;
 use catena_security::{Peer, Security};
 use catena_transport::root_cause;
@@ -46,15 +47,12 @@ pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> 
         .initial_connection_window_size(WINDOW_BYTES))
 }
 
-/// The header of a forwarded call. The message has `hops`, but is not decoded yet.
-pub(crate) const FORWARDED: &str = "catena-forwarded";
-
 /// Marks a call as forwarded, so that its receiver does not count it.
 pub(crate) fn mark_forwarded(metadata: &mut MetadataMap) {
-    metadata.insert(FORWARDED, MetadataValue::from_static("1"));
+    metadata.insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
 }
 
 /// Returns true if another node has forwarded the call.
 pub(crate) fn is_forwarded(metadata: &MetadataMap) -> bool {
-    metadata.contains_key(FORWARDED)
+    metadata.contains_key(FORWARDED_HEADER)
 }

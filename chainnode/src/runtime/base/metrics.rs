@@ -473,11 +473,14 @@ impl Op {
 
     /// Returns the operation of a call on a pipe.
     pub(crate) const fn of(call: &CallBody) -> Self {
-        let command = match call {
-            CallBody::Get { .. } => return Self::Get,
-            CallBody::Scan(_) => return Self::Scan,
-            CallBody::Command { command, .. } => command,
-        };
+        match call {
+            CallBody::Get { .. } => Self::Get,
+            CallBody::Scan(_) => Self::Scan,
+            CallBody::Command { command, .. } => Self::of_command(command),
+        }
+    }
+
+    pub(crate) const fn of_command(command: &Command) -> Self {
         match command {
             Command::Write { op, .. } => match op {
                 WriteOp::Put { .. } => Self::Put,

@@ -9,6 +9,7 @@ use catena_backup::BackupStore;
 use catena_backup::ship::{Options, Shipper};
 use catena_proto::time::Mono;
 use catena_security::Security;
+use catena_shares::load::Load;
 use catena_shares::{FairBudget, Throttle, Traffic};
 use parking_lot::Mutex;
 
@@ -72,6 +73,7 @@ pub(super) struct Components {
     pub(super) topology: Arc<Topology>,
     pub(super) admission: AdmissionLimits,
     pub(super) traffic: Traffic,
+    pub(super) load: Arc<Load>,
     pub(super) inbox: Arc<DriverInbox>,
     pub(super) replies: Arc<ReplyRouter>,
     pub(super) signals: Arc<ControlSignals>,
@@ -154,6 +156,7 @@ impl Components {
             topology,
             admission,
             traffic: Traffic::default(),
+            load: Arc::default(),
             inbox: Arc::new(DriverInbox::new(admission.inbox_bytes())),
             replies,
             signals: Arc::default(),
@@ -279,6 +282,7 @@ impl Components {
     pub(super) fn server_context(&self) -> Arc<ServerContext> {
         Arc::new(ServerContext {
             traffic: self.traffic.clone(),
+            load: Arc::clone(&self.load),
             waiting_writes: FairBudget::new(self.admission.writes_bytes()),
             identity: self.identity,
             speaks: self.advertised.speaks.clone(),

@@ -101,6 +101,8 @@ pub struct NodeOptions {
     pub probe_handler: Option<Arc<dyn ProbeHandler>>,
     /// The listener for etcd clients, for the node's status, readiness and reports.
     pub etcd: Option<EtcdHandle>,
+    /// The record of clients' requests, which the node shares with its listeners.
+    pub load: Arc<catena_shares::load::Load>,
     /// True if each node may be started only once the one with the previous ID is ready.
     pub ordered_start: bool,
 }
@@ -264,6 +266,7 @@ impl Node {
         let storage = Storage::new(engine, budget_bytes, data_dir, alive.clone());
         let mut parts =
             Components::new(me, advertised, started, limits.etcd, loaded, storage, alive);
+        parts.load = limits.load;
         if let Some((store, options)) = limits.backup {
             parts.add_backup(&store, options);
         }

@@ -16,6 +16,7 @@ use super::components::Components;
 use crate::control::readiness::StartPhase;
 use crate::runtime::access::sync::AccessSyncService;
 use crate::runtime::admin::compaction::MaintenanceService;
+use crate::runtime::admin::load::LoadService;
 use crate::runtime::admin::metrics_page::{
     MetricsContext, {self},
 };
@@ -156,7 +157,9 @@ pub(super) fn serve_grpc(
     let shares = wire::shares_server::SharesServer::new(SharesService {
         cluster: parts.identity.cluster,
         traffic: parts.traffic.clone(),
+        topology: Arc::clone(&parts.topology),
     });
+    let load = LoadService::server(parts.identity, Arc::clone(&parts.load));
     let maintenance = MaintenanceService::new(
         parts.identity,
         Arc::clone(&parts.lifecycle),
@@ -178,6 +181,7 @@ pub(super) fn serve_grpc(
         backup: parts.backup.clone(),
         duplicates: Arc::clone(&parts.duplicates),
         metrics: Arc::clone(&parts.metrics),
+        load: Arc::clone(&parts.load),
     });
     let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
     let settings = Http2Settings {
@@ -211,6 +215,7 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(sentinels, Callers::Peers))
         .add_service(admission.guard(shares, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
+        .add_service(admission.guard(load, Callers::Operators))
         .add_service(admission.guard(recovery, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));
     let incoming = listener::grpc(socket, &parts.security, move |connection| {

@@ -23,7 +23,9 @@ use crate::runtime::control::report::{ReportContext, Reporter};
 use crate::runtime::control::subscription::{Control, ControlContext};
 use crate::runtime::driver::{Driver, DriverContext, expiry};
 use crate::runtime::peer::outbound::Links;
-use crate::runtime::peer::{access_gossip, duplicates, isolation, light_clients, liveness};
+use crate::runtime::peer::{
+    access_gossip, duplicates, isolation, light_clients, liveness, shared_requests,
+};
 use crate::runtime::read::probe;
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
@@ -227,6 +229,8 @@ pub(super) fn start_background(
         Arc::clone(&parts.metrics),
     );
     essential::spawn("light clients", reporting);
+    let sharing = shared_requests::run(parts.peer_context(), Arc::clone(&parts.load));
+    essential::spawn("shared requests", sharing);
     let measuring = load_monitor::run(
         Arc::clone(&parts.topology),
         Arc::clone(&parts.metrics),

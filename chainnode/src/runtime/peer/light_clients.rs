@@ -15,15 +15,18 @@ use catena_proto::call::CLIENT_HEADER;
 use catena_proto::ids::ClusterId;
 use catena_proto::wire::shares_client::SharesClient;
 use catena_proto::wire::shares_server::Shares;
-use catena_proto::wire::{LightClientReport, LightClientResponse};
+use catena_proto::wire::{
+    LightClientReport, LightClientResponse, SharedRequestsReport, SharedRequestsResponse,
+};
 use catena_security::{Caller, client_number};
 use catena_shares::{LightClient, Traffic};
 use tonic::{Request, Response, Status};
 
-use super::PeerContext;
+use super::{PeerContext, shared_requests};
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::channels::PeerChannels;
 use crate::runtime::state::misrouted::check_cluster_id;
+use crate::runtime::state::topology::Topology;
 
 /// Time between reports: half of the time for which one counts.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -34,6 +37,7 @@ const BUSY_BYTES_MIN: u64 = 256 << 10;
 pub(crate) struct SharesService {
     pub(crate) cluster: ClusterId,
     pub(crate) traffic: Traffic,
+    pub(crate) topology: Arc<Topology>,
 }
 
 #[tonic::async_trait]
@@ -48,6 +52,16 @@ impl Shares for SharesService {
         let cost = usize::try_from(report.cost).unwrap_or(usize::MAX);
         self.traffic.record_remote(LightClient { cost, client });
         Ok(Response::new(LightClientResponse {}))
+    }
+
+    async fn report_shared_requests(
+        &self,
+        request: Request<SharedRequestsReport>,
+    ) -> Result<Response<SharedRequestsResponse>, Status> {
+        let report = request.into_inner();
+        check_cluster_id(self.cluster, &report.cluster_id).map_err(|why| why.to_status())?;
+        shared_requests::count(&self.topology, &report.requests);
+        Ok(Response::new(SharedRequestsResponse {}))
     }
 }
 
@@ -115,8 +129,12 @@ mod tests {
     async fn a_report_holds_back_the_floods_of_other_clients_in_the_same_cluster() {
         let [cluster, foreign] =
             [1, 2].map(|byte| ClusterId::from_slice(&[byte; 16]).expect("16 bytes"));
-        let traffic = Traffic::default();
-        let service = SharesService { cluster, traffic };
+        let config = catena_proto::config::ClusterConfig::empty(cluster);
+        let service = SharesService {
+            cluster,
+            traffic: Traffic::default(),
+            topology: Arc::new(Topology::new(config, "none")),
+        };
         let flood = Source {
             party: Party::anonymous(1),
             client: Some(7),

@@ -10,6 +10,7 @@ pub(crate) mod liveness;
 pub(crate) mod outbound;
 mod queue;
 pub(crate) mod sentinels;
+pub(crate) mod shared_requests;
 pub(crate) mod tcp;
 
 use std::sync::Arc;

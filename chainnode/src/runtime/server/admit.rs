@@ -30,9 +30,11 @@ use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_proto::transaction::batch_of;
 use catena_proto::watch::WatchCall;
 use catena_security::{AuthMode, Caller, Permissions, Security, client_number};
+use catena_shares::load::Remote;
 use catena_shares::{Party, Source};
 use tonic::metadata::MetadataMap;
 
+use super::load::{NativeClient, named_keys};
 use super::{ServerContext, rate_cost};
 use crate::space::quota::runtime::users::UserRate;
 
@@ -61,6 +63,8 @@ pub(crate) struct Sender {
     caller: Caller,
     /// The clients of a listener or a forwarding node share one connection.
     party: Party,
+    /// The client's own connection; `None` if the requests come from a node or a listener.
+    remote: Option<Remote>,
 }
 
 /// A sender's rights, looked up once for all requests of a frame.
@@ -82,6 +86,7 @@ impl ServerContext {
         sender: &Sender,
         request: T,
     ) -> Result<Admitted<T>, Refusal> {
+        self.record(sender, &request);
         let request = self.decide(sender, request, |action| sender.caller.authorize(action))?;
         self.count(self.rate_of(sender).as_deref(), &*request)?;
         Ok(request)
@@ -117,6 +122,28 @@ impl ServerContext {
     /// Returns the rate limits against which the sender's requests and responses count.
     pub(super) fn rate_of(&self, sender: &Sender) -> Option<Arc<UserRate>> {
         self.quotas.users.of_caller(&sender.caller)
+    }
+
+    /// Counts a request as load, whether or not it will be admitted.
+    #[inline]
+    fn record<T: Parsed>(&self, sender: &Sender, request: &T) {
+        let Some(client) = sender.client().filter(|_| T::IS_RATE_LIMITED) else {
+            return;
+        };
+        let record = |key: &[u8]| self.load.record(&client, [key].into_iter(), 1, key.len());
+        let _ = request.each_action(|action| {
+            match action {
+                Action::Get(key) => record(key),
+                Action::Scan(range) | Action::Watch(range) | Action::DeleteRange(range) => {
+                    record(&range.start);
+                }
+                Action::Command(command) => {
+                    let bytes = rate_cost::bytes_of(command);
+                    self.load.record(&client, named_keys(command), 1, bytes);
+                }
+            }
+            Ok(())
+        });
     }
 
     /// Counts a request against its user's rate limits, or refuses it.
@@ -155,6 +182,7 @@ impl ServerContext {
         frame: &FrameRights<'_>,
         request: T,
     ) -> Result<Admitted<T>, Refusal> {
+        self.record(frame.sender, &request);
         let request = self.decide(frame.sender, request, |action| {
             frame.permissions.check(action)
         })?;
@@ -220,17 +248,29 @@ impl ServerContext {
 
 impl Sender {
     pub(super) fn of_call<T>(request: &tonic::Request<T>) -> Self {
-        let number = catena_transport::connection_number(request.extensions());
-        Self::new(Caller::of(request), number)
+        let remote = catena_transport::remote_of(request.extensions());
+        let number = remote.map_or(0, |remote| remote.connection);
+        Self::new(Caller::of(request), number, remote)
     }
 
-    pub(super) fn of_pipe(caller: Caller, number: u64) -> Self {
-        Self::new(caller, number | PIPE_BIT)
+    pub(super) fn of_pipe(caller: Caller, number: u64, remote: Option<Remote>) -> Self {
+        Self::new(caller, number | PIPE_BIT, remote)
     }
 
-    fn new(caller: Caller, connection: u64) -> Self {
+    fn new(caller: Caller, connection: u64, remote: Option<Remote>) -> Self {
         let party = Party::new(caller.data_identity(), connection);
-        Self { caller, party }
+        let remote = remote.filter(|_| !caller.is_relayed());
+        Self {
+            caller,
+            party,
+            remote,
+        }
+    }
+
+    /// Returns the client, if it has sent its requests to this node itself.
+    #[inline]
+    pub(super) fn client(&self) -> Option<NativeClient<'_>> {
+        Some(NativeClient(self.remote.as_ref()?, self.caller.identity()))
     }
 
     /// Returns the party whose share of queues and budgets the sender uses.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use catena_proto::call::FORWARDED_HEADER;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
 use futures::FutureExt;
@@ -18,7 +19,6 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 
 use crate::runtime::base::clock;
-use crate::runtime::base::grpc::FORWARDED;
 use crate::runtime::base::metrics::{Op, RequestMetrics};
 
 fn op_of(path: &str) -> Option<Op> {
@@ -115,7 +115,7 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let op = op_of(request.uri().path());
-        let op = op.filter(|_| !request.headers().contains_key(FORWARDED));
+        let op = op.filter(|_| !request.headers().contains_key(FORWARDED_HEADER));
         let call = op.map(|op| Call {
             requests: Arc::clone(&self.1),
             op,

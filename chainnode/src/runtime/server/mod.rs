@@ -13,6 +13,7 @@ pub(crate) mod budget;
 pub(crate) mod bulk;
 pub(crate) mod forward;
 pub(crate) mod listener;
+mod load;
 pub(crate) mod measured;
 pub(crate) mod pipe;
 mod rate_cost;
@@ -28,6 +29,7 @@ use catena_proto::ids::ShardId;
 use catena_proto::level::ProtocolRange;
 use catena_proto::limits::{SCANS_PER_NODE_MAX, SNAPSHOT_SCANS_PER_NODE_MAX};
 use catena_security::Security;
+use catena_shares::load::Load;
 use catena_shares::{Demand, FairBudget, Party, Share, Throttle, Traffic};
 
 use self::budget::ResponseBudget;
@@ -69,6 +71,7 @@ pub(crate) struct ServerContext {
     pub(crate) topology: Arc<Topology>,
     /// The recent cost of each party's reads and writes.
     pub(crate) traffic: Traffic,
+    pub(crate) load: Arc<Load>,
     /// The bytes of the writes that wait for the driver or its window.
     pub(crate) waiting_writes: FairBudget,
     pub(crate) inbox: Arc<DriverInbox>,

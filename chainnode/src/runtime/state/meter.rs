@@ -171,6 +171,12 @@ impl Meter {
         self.on_reads(std::iter::once(key));
     }
 
+    /// Counts requests for `key` that a listener has served without a request to the replica.
+    pub(crate) fn on_shared(&self, key: &[u8], is_write: bool, count: usize) {
+        let counter = if is_write { &self.writes } else { &self.reads };
+        self.count(counter, std::iter::repeat_n(Request::Key(key), count));
+    }
+
     fn count<'r>(&self, counter: &AtomicU64, requests: impl ExactSizeIterator<Item = Request<'r>>) {
         let first = counter.fetch_add(requests.len() as u64, Ordering::Relaxed);
         for (no, request) in (first..).zip(requests) {

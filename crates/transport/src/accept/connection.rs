@@ -8,11 +8,13 @@ use std::task::{Context, Poll, ready};
 use catena_proto::access::Rule;
 use catena_proto::errors::{Reason, Refusal};
 use catena_security::{Caller, Port, Presented, Security};
+use catena_shares::load::Remote;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::codegen::http::HeaderMap;
 use tonic::transport::server::Connected;
 
+use crate::accept::registry;
 use crate::accept::socket::{Activity, Socket};
 use crate::stream::Stream;
 
@@ -29,19 +31,18 @@ pub struct ConnectionInfo {
     pub(crate) state: Arc<Mutex<Authentication>>,
 }
 
-/// Returns the number of the connection on which a call with these extensions has arrived, or zero
-/// if it had none.
+/// Returns the connection on which a call with these extensions has arrived.
 #[must_use]
-pub fn connection_number(extensions: &tonic::Extensions) -> u64 {
+pub fn remote_of(extensions: &tonic::Extensions) -> Option<Remote> {
     let connection = extensions.get::<ConnectionInfo>();
-    connection.map_or(0, |info| info.activity.number)
+    connection.map(|info| info.activity.remote())
 }
 
 /// The authentication state that a connection shares with its calls.
 #[derive(Debug, Default)]
 pub(crate) struct Authentication {
     /// The last caller with valid credentials, and the revision at which they were valid.
-    last: Option<(Caller, u64)>,
+    pub(super) last: Option<(Caller, u64)>,
     /// Number of calls that were admitted while the connection was unauthenticated.
     anonymous_calls: usize,
 }
@@ -132,7 +133,14 @@ impl Connection {
             let info = connection.connect_info();
             let _ = info.admit(&connection.security, Rule::Open, &HeaderMap::new());
         }
+        registry::add(connection.connect_info());
         connection
+    }
+
+    /// Returns the connection's number, and the address of its other end.
+    #[must_use]
+    pub fn remote(&self) -> Remote {
+        self.stream.socket().activity().remote()
     }
 
     /// Limits the connection like a new one if its last credentials have been revoked. It then has
@@ -222,6 +230,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        registry::remove(self.remote().connection);
         if self.is_counted {
             self.security.metrics().plaintext_connections.dec();
         }

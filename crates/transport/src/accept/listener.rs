@@ -91,7 +91,7 @@ impl Listener {
 
     pub(crate) async fn admit(&self) -> (Socket, SocketAddr) {
         let (stream, from) = accept(&self.listener).await;
-        let activity = Arc::new(Activity::new());
+        let activity = Arc::new(Activity::of_client(from));
         let probation = match &self.unauthenticated {
             Some(pool) => {
                 let slot = pool.admit(&activity).await;

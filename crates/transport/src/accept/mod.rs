@@ -4,4 +4,5 @@ pub(crate) mod connection;
 pub(crate) mod handshake;
 pub(crate) mod listener;
 pub(crate) mod pool;
+pub(crate) mod registry;
 pub(crate) mod socket;

@@ -3,6 +3,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use catena_security::{Port, Security};
 use catena_shares::Share;
+use catena_shares::load::Remote;
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -47,6 +49,7 @@ const UNAUTHENTICATED_GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct Activity {
     /// The number of the connection in this process, from 1.
     pub(crate) number: u64,
+    address: SocketAddr,
     /// Counts the connection for the user of its first client call.
     pub(crate) user_share: OnceLock<Share>,
     accepted: Instant,
@@ -70,10 +73,16 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
+    #[cfg(test)]
     pub(crate) fn new() -> Self {
+        Self::of_client(([127, 0, 0, 1], 1).into())
+    }
+
+    pub(crate) fn of_client(address: SocketAddr) -> Self {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            address,
             user_share: OnceLock::new(),
             accepted: Instant::now(),
             waited_ms: AtomicU64::new(0),
@@ -85,6 +94,13 @@ impl Activity {
             is_logging_in: AtomicBool::new(false),
             has_sent: AtomicBool::new(false),
             waker: AtomicWaker::new(),
+        }
+    }
+
+    pub(crate) const fn remote(&self) -> Remote {
+        Remote {
+            connection: self.number,
+            address: self.address,
         }
     }
 

@@ -12,6 +12,7 @@ use catena_proto::access::{
 };
 use catena_proto::errors::{Reason, Refusal};
 use catena_security::{ALPN_GRPC, Caller, Port, Presented, Security, TlsMode, exchange_password};
+use catena_shares::load::Remote;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
@@ -114,10 +115,10 @@ impl Credentials {
         self.connection.admit(&self.security, Rule::Data, &headers)
     }
 
-    /// Returns a number that no other connection of the port has.
+    /// Returns the connection's number, and the client's address.
     #[must_use]
-    pub fn connection_number(&self) -> u64 {
-        self.connection.activity.number
+    pub fn remote(&self) -> Remote {
+        self.connection.activity.remote()
     }
 
     /// Returns true if the connection uses TLS.

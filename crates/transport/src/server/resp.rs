@@ -12,6 +12,7 @@ use std::{fmt, io};
 use catena_proto::access::Rule;
 use catena_proto::errors::{Reason, Refusal};
 use catena_security::{AuthMode, Caller, Port, Presented, Security, TlsMode};
+use catena_shares::load::Remote;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -57,7 +58,7 @@ pub trait RespService: Send + Sync {
     fn serve(
         &self,
         connection: RespConnection,
-        from: SocketAddr,
+        from: Remote,
         login: Login,
     ) -> BoxFuture<'static, ()>;
 
@@ -139,7 +140,7 @@ impl RespPort {
         {
             return refuse(connection, TLS_REQUIRED).await;
         }
-        let login = Login::new(security, info);
+        let (from, login) = (info.activity.remote(), Login::new(security, info));
         Some(self.service.serve(connection, from, login))
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::errors::Reason;
+use catena_shares::load::Remote;
 use catena_shares::{Party, Share};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -14,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use tonic::codegen::http::HeaderMap;
 
 use super::input::Input;
+use super::load::Trace;
 use super::methods::Method;
 use crate::access::{AccountCheck, Authenticator, Caller, Credentials, denied};
 use crate::auth::AuthMethod;
@@ -23,14 +25,17 @@ use crate::error::{Error, Result};
 use crate::limits::{FRAME_BYTES, RECEIVE_TIMEOUT, WAIT_TIMEOUT};
 use crate::locks::Waiter;
 use crate::server::Server;
-use crate::wire::{AuthenticateRequest, AuthenticateResponse, ResponseHeader, decode};
+use crate::wire::{
+    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest, RangeRequest,
+    ResponseHeader, decode,
+};
 use crate::{auth, cluster, kv, lease, locks, watch};
 
 /// The caller and the options of a call, from its headers and its connection.
 pub(super) struct Head {
     method: Method,
     who: Who,
-    connection: u64,
+    pub(super) remote: Remote,
     has_token: bool,
     requires_leader: bool,
     is_tls: bool,
@@ -69,16 +74,28 @@ impl Head {
                         .map_err(|why| denied(&why, has_token)),
                 ),
             },
-            connection: credentials.connection_number(),
+            remote: credentials.remote(),
             has_token,
             requires_leader: leader.is_some_and(|value| value == "true"),
             is_tls: credentials.is_tls(),
         }
     }
+
+    pub(super) fn caller(&self) -> Option<Arc<dyn Caller>> {
+        match &self.who {
+            Who::Caller(Ok(caller)) => caller.clone(),
+            _ => None,
+        }
+    }
 }
 
 /// Runs a call until its response begins. The permit counts it until that has ended.
-pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Result<(Reply, Share)> {
+pub(super) async fn dispatch(
+    server: &Server,
+    head: Head,
+    input: Input,
+    trace: &mut Trace,
+) -> Result<(Reply, Share)> {
     let (namespace, method) = (server.namespace(), head.method);
     // Waiters and streams last without limit. With shared permits, they could keep out the very
     // call that releases a lock.
@@ -87,13 +104,10 @@ pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Resul
         _ if method.is_stream() => &namespace.streams,
         _ => &namespace.calls,
     };
-    let caller = match &head.who {
-        Who::Caller(Ok(caller)) => caller.clone(),
-        _ => None,
-    };
+    let caller = head.caller();
     let party = Party::new(
         caller.as_ref().and_then(|caller| caller.user()),
-        head.connection,
+        head.remote.connection,
     );
     let rates = Rates::new(caller, method);
     let permit = permits.try_take(party, 1).ok_or(Error::TooManyRequests)?;
@@ -102,7 +116,9 @@ pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Resul
         // A client that sends half a request would otherwise keep its permit and its memory.
         let receiving = timeout(RECEIVE_TIMEOUT, input.only(&mut request_charge));
         let request = receiving.await.map_err(|_| Error::TimedOut)??;
-        rates.admit(request.len()).await.map(|()| request)
+        let admitted = rates.admit(request.len()).await;
+        trace.on_request(request.len());
+        admitted.map(|()| request)
     };
     let resumable = |error: Error| {
         if method.is_stream() {
@@ -152,12 +168,12 @@ pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Resul
     let reply = match method {
         Method::Watch => {
             call.check_user()?;
-            let responses = watch::watch(call, rates.requests(input.stream()));
+            let responses = watch::watch(call, rates.requests(trace.requests(input.stream())));
             until_closing(server, rates.responses(responses))
         }
         Method::LeaseKeepAlive => {
             call.check_writer()?;
-            let responses = lease::keep_alive(call, rates.requests(input.stream()));
+            let responses = lease::keep_alive(call, rates.requests(trace.requests(input.stream())));
             until_closing(server, rates.responses(responses))
         }
         Method::Observe => {
@@ -174,7 +190,10 @@ pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Resul
             };
             return Box::pin(wait(method, waiter, request, request_charge)).await;
         }
-        _ => rates.reply(unary(method, call, receive(input).await?, head.is_tls).await?),
+        _ => {
+            let request = receive(input).await?;
+            rates.reply(unary(method, call, request, head.is_tls, trace).await?)
+        }
     };
     Ok((reply, permit))
 }
@@ -196,7 +215,13 @@ async fn wait(
     }
 }
 
-async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Result<Reply> {
+async fn unary(
+    method: Method,
+    call: Call,
+    request: Bytes,
+    is_tls: bool,
+    trace: &mut Trace,
+) -> Result<Reply> {
     let mut charge = call.charge();
     // Calls for keys wait at each of their steps, whose costs only their handlers know.
     let _slot = match method {
@@ -213,15 +238,26 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
             Ok(Reply::of(&response, charge))
         }};
     }
+    /// Decodes a request that has a key.
+    macro_rules! keyed {
+        ($message:ty) => {
+            decode::<$message>(request).inspect(|request| trace.add_key(&request.key))?
+        };
+    }
     match method {
-        Method::Range => Box::pin(kv::range(call, decode(request)?)).await,
-        Method::Put => reply!(kv::put(&call, decode(request)?, &mut charge)),
-        Method::DeleteRange => reply!(kv::delete_range(&call, decode(request)?, &mut charge)),
+        Method::Range => Box::pin(kv::range(call, keyed!(RangeRequest))).await,
+        Method::Put => reply!(kv::put(&call, keyed!(PutRequest), &mut charge)),
+        Method::DeleteRange => reply!(kv::delete_range(
+            &call,
+            keyed!(DeleteRangeRequest),
+            &mut charge
+        )),
         Method::Txn => {
             // This precedes the decoding, in which each empty operation grows from two bytes to
             // over a hundred.
             kv::count_parts(&request, call.store.namespace.config.txn_ops_max)?;
             let (request, deletions) = (decode(request)?, kv::Deletions::begin(&call));
+            trace.add_keys_of(&request);
             let response = Box::pin(kv::txn(&call, &request, &mut charge)).await?;
             deletions.record_txn(&request, &response);
             Ok(Reply::of(&response, charge))

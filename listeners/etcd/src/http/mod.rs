@@ -6,6 +6,7 @@
 mod dispatch;
 mod input;
 mod json;
+mod load;
 mod methods;
 mod printer;
 mod probes;
@@ -21,7 +22,6 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use http_body::Frame;
 use serde_json::json;
-use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::StdError;
@@ -30,6 +30,7 @@ use tonic::codegen::http::{self, HeaderMap, HeaderValue, Request, Response, Stat
 
 use self::dispatch::{Head, dispatch};
 use self::input::Input;
+use self::load::Trace;
 use self::methods::{Method, Route, advice, grpc_route, json_route};
 use self::probes::{can_read, health_problem, probe};
 use crate::access::Credentials;
@@ -93,14 +94,14 @@ async fn measured(
     head: Head,
     input: Input,
 ) -> Result<(Reply, Share)> {
-    let began = Instant::now();
-    let result = match dispatch(server, head, input).await {
+    let mut trace = Trace::new(server, route, head.remote, head.caller());
+    let result = match dispatch(server, head, input, &mut trace).await {
         // etcd's client repeats a login only after `UNAVAILABLE`, and otherwise ends its watches.
         Err(Error::TooManyRequests) if route.method == Method::Authenticate => Err(Error::TimedOut),
-        result => result,
+        result => result.map(|(reply, permit)| (trace.reply(reply), permit)),
     };
     let counters = &server.namespace().counters;
-    counters.record(route.name, result.as_ref().err(), began.elapsed());
+    counters.record(route.name, result.as_ref().err(), trace.elapsed());
     result
 }
 

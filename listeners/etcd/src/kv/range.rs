@@ -51,6 +51,11 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
     let grants = call.grants_version();
     call.check_read(&request.key, &request.range_end)?;
     let store = &*call.store;
+    if request.serializable {
+        // Any other read begins with a get, which its shard counts.
+        let load = &store.namespace.config.load;
+        load.record_shared(&store.rows().revision, false, 1);
+    }
     let mut attempts = 1;
     // It also covers the revisions of later attempts, which no purge can have passed (K19).
     let mut pin = None;

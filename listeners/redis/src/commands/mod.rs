@@ -131,6 +131,7 @@ pub(crate) enum Local {
     Script,
     Select,
     Sentinel,
+    SlowLog,
     Subscribe(Topic),
     Unsubscribe(Topic),
     Unwatch,

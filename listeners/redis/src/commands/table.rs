@@ -110,6 +110,7 @@ static COMMANDS: &[Spec] = &[
     spec("setex", 4, Keys::First, Data(Overwrite, strings::setex::<1000>)),
     spec("setnx", 3, Keys::First, Data(Update, strings::msetnx)),
     spec("setrange", 4, Keys::First, Data(Update, strings::setrange)),
+    local("slowlog", -2, Local::SlowLog),
     spec("strlen", 2, Keys::First, Data(Read, strings::strlen)),
     spec("substr", 4, Keys::First, Data(Read, strings::getrange)),
     spec("time", 1, Keys::None, Data(Read, introspection::time)),
@@ -221,7 +222,7 @@ const FEATURES: &[(&str, &str, &str)] = &[
         "Redis's administration",
         "use the `catena` command",
         "acl bgrewriteaof bgsave debug failover lastsave module pfdebug pfselftest psync \
-         replconf replicaof save shutdown slaveof slowlog sync",
+         replconf replicaof save shutdown slaveof sync",
     ),
 ];
 

@@ -20,7 +20,7 @@ mod scripts;
 mod split;
 mod workers;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock};
@@ -33,6 +33,7 @@ use catena_client::{
 use catena_composite::{Generation, Seal};
 use catena_proto::ids::Epoch;
 use catena_proto::level::Level;
+use catena_shares::load::Load;
 use catena_shares::{Charge, MemoryBudget, Party, REQUEST_COST, Throttle};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
@@ -201,6 +202,7 @@ pub(crate) struct Resources {
     pub(crate) counters: Counters,
     pub(crate) feed: Arc<Feed>,
     pub(crate) level: OnceLock<ClusterLevel>,
+    pub(crate) load: Arc<Load>,
     /// The store for scripts and cursors.
     internal: Store,
     workers: Workers,
@@ -218,6 +220,7 @@ impl Resources {
             budget: new_budget(scale_to_memory),
             counters: Counters::default(),
             level: OnceLock::new(),
+            load: Arc::default(),
             feed: Feed::new(internal.clone()),
             internal,
             workers: Workers::new(version),
@@ -438,6 +441,29 @@ impl Executor {
             }
             // One of the rows is blocked. Alone, the first unit waits only if that row is its own.
             units = &mut units[..1];
+        }
+    }
+
+    /// Counts the units of a group that its commit and its gets do not stand for: all writes but one,
+    /// and the reads of a row that another unit names.
+    fn record_shared(&self, units: &[Unit]) {
+        if units.len() < 2 {
+            return;
+        }
+        let load = &self.resources.load;
+        let writes = units.iter().filter(|unit| !unit.is_read());
+        let count = writes.clone().count();
+        // The shard samples this row to find a split key, so it must not always be the first.
+        let sampled = writes.clone().nth(random() as usize % count.max(1));
+        if let Some(row) = sampled.and_then(Unit::first_row) {
+            load.record_shared(row, true, count - 1);
+        }
+        if count < units.len() {
+            let mut named = BTreeSet::from_iter(writes.filter_map(Unit::first_row));
+            let reads = units.iter().filter(|unit| unit.is_read());
+            for row in reads.filter_map(Unit::first_row) {
+                load.record_shared(row, false, (!named.insert(row)).into());
+            }
         }
     }
 

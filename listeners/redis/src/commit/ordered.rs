@@ -55,10 +55,10 @@ impl Executor {
     pub(super) async fn read_in_order(&self, units: &[Unit], window: &mut Window) -> Vec<Reply> {
         let started = &units[..units.len().min(window.len())];
         let (mut replies, mut bytes) = (Vec::with_capacity(started.len()), 0);
-        let is_shared = keys_of(started).nth(1).is_some();
-        let reading = self.read_twice(started, &mut replies, &mut bytes);
+        let keys = Vec::from_iter(keys_of(started));
+        let reading = self.read_twice(started, &keys, &mut replies, &mut bytes);
         // One locked row must not fail the reads of the others.
-        match patiently(is_shared, reading).await {
+        match patiently(keys.len() > 1, reading).await {
             // The shard is unavailable, and each of these reads would otherwise wait for its own
             // timeout.
             Err(failure @ Failure::Sdk(_)) if !failure.is_specific() => {
@@ -70,16 +70,28 @@ impl Executor {
             Ok(()) if replies.is_empty() => {}
             Ok(()) => window.adapt(started.len(), replies.len(), bytes),
         }
+        if keys.len() < started.len() {
+            self.record_repeats(&started[..replies.len()]);
+        }
         replies
+    }
+
+    /// Counts the reads that have shared the get of the one before them.
+    fn record_repeats(&self, units: &[Unit]) {
+        let rows = Vec::from_iter(units.iter().filter_map(Unit::first_row));
+        for same in rows.chunk_by(PartialEq::eq) {
+            let load = &self.resources.load;
+            load.record_shared(same[0], false, same.len() - 1);
+        }
     }
 
     async fn read_twice(
         &self,
         units: &[Unit],
+        keys: &[&Bytes],
         replies: &mut Vec<Reply>,
         bytes: &mut usize,
     ) -> Result<(), Failure> {
-        let keys = Vec::from_iter(keys_of(units));
         let reply_to = |units: &[Unit], reads: &[Read], replies: &mut Vec<Reply>| {
             reply_to(units, reads, replies, self.store.seal(), &|| self.context())
         };
@@ -88,7 +100,7 @@ impl Executor {
             return Ok(());
         }
         let client = self.store.client().await?;
-        let first = self.read_pass(client, &keys).await?;
+        let first = self.read_pass(client, keys).await?;
         *bytes = first.bytes;
         let ordered = count_ordered(&first.reads);
         let is_complete = reply_to(units, &first.reads[..ordered], replies);

@@ -111,6 +111,7 @@ impl Connection {
     /// Runs a command that may block, and sends its reply.
     pub(super) async fn run_blocking(&mut self, call: Call) -> io::Result<()> {
         self.execute_pending().await?;
+        self.tally.on_queued(&Unit::Call(call.clone()), false);
         let reply = self.block(call.clone()).await?;
         self.session.description().wait = Wait::None;
         self.on_read_ahead();

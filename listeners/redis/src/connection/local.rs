@@ -17,6 +17,7 @@ use crate::commands::{
 };
 use crate::commit::Kind;
 use crate::eval::Query;
+use crate::info::load::slowlog;
 use crate::info::{DATABASE_ROWS, Viewer};
 use crate::keyspace::Database;
 use crate::reply::{Protocol, Reply};
@@ -78,6 +79,7 @@ impl Connection {
                 Ok(Reply::OK)
             }
             Local::Sentinel => Box::pin(self.sentinel(args)).await,
+            Local::SlowLog => slowlog(args, &self.resources.load, &*self.access),
             Local::Subscribe(_) | Local::Unsubscribe(_) => {
                 Err(Reply::error("ERR Command not allowed inside a transaction"))
             }
@@ -96,6 +98,7 @@ impl Connection {
             }
             ("trackinginfo", []) => Ok(self.tracking_info()),
             ("getredir", []) => Ok(Reply::Integer(self.session.redirect_id())),
+            ("kill", filters @ [_, ..]) => self.kill(filters),
             ("unblock", [id] | [id, _]) => self.unblock(id, args.get(3)),
             _ => {
                 self.session.publish(self.multi.is_open());

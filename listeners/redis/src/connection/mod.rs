@@ -5,6 +5,7 @@
 
 mod blocking;
 mod grants;
+mod kill;
 mod local;
 mod multi;
 mod pushes;
@@ -21,6 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_shares::load::Remote;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -36,6 +38,7 @@ use crate::commands::{self, Call, Cancellation, Control, Handler, Local, Outcome
 use crate::commit::{Executor, Meter, Pipeline, Resources};
 use crate::eval::Unit;
 use crate::feed::Mailbox;
+use crate::info::load::Sender;
 use crate::info::{Listener, Tally};
 use crate::keyspace::Database;
 use crate::limits::{
@@ -80,7 +83,7 @@ struct Connection {
 
 pub(crate) async fn serve(
     socket: Box<dyn Socket>,
-    from: SocketAddr,
+    from: Remote,
     access: Box<dyn Access>,
     resources: Arc<Resources>,
     listener: Arc<Listener>,
@@ -88,14 +91,13 @@ pub(crate) async fn serve(
 ) {
     let _open = Open::new(&resources);
     let mailbox = Mailbox::new(&resources.budget);
+    let wire = Wire::new(socket, &resources.budget, phase);
+    let (clients, local) = (&listener.clients, listener.node.local);
+    let registration = clients.register(from, local, &mailbox, &wire.net_bytes);
     let mut connection = Connection {
-        wire: Wire::new(socket, &resources.budget, phase),
+        wire,
         parser: Parser::default(),
-        session: Session::new(
-            listener
-                .clients
-                .register(from, listener.node.local, &mailbox),
-        ),
+        session: Session::new(registration),
         access,
         resources: Arc::clone(&resources),
         tally: Tally::new(&listener.totals),
@@ -115,7 +117,7 @@ pub(crate) async fn serve(
         is_closing: false,
     };
     let ran = connection.run().await;
-    Box::pin(connection.close(ran, from)).await;
+    Box::pin(connection.close(ran, from.address)).await;
 }
 
 /// Counts an open connection.
@@ -273,6 +275,7 @@ impl Connection {
 
     async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
+        self.tally.traces.on_received(&args);
         let resolved = commands::resolve(&args);
         if self.must_count(resolved.as_ref().ok().copied(), &args) {
             if self.access.rate_delay().is_some() {
@@ -397,7 +400,7 @@ impl Connection {
     }
 
     fn push(&mut self, unit: Unit) {
-        self.tally.on_queued(&unit);
+        self.tally.on_queued(&unit, self.multi.is_open());
         self.plan_for(&unit);
         self.pending_bytes += unit.bytes();
         self.pending.push_back(unit);
@@ -405,9 +408,22 @@ impl Connection {
 
     /// Sends a reply at once. No unit may be pending.
     fn send(&mut self, outcome: Outcome) {
-        let reply = outcome.unwrap_or_else(|error| error);
-        self.tally.on_reply(&reply, Instant::now());
-        self.wire.send(&reply, self.session.protocol);
+        self.reply(&outcome.unwrap_or_else(|error| error), Instant::now());
+    }
+
+    /// Sends and counts the reply to the oldest command that has none.
+    fn reply(&mut self, reply: &Reply, now: Instant) {
+        let bytes = self.wire.send(reply, self.session.protocol);
+        self.count_reply(reply, bytes, now);
+    }
+
+    fn count_reply(&mut self, reply: &Reply, bytes: usize, now: Instant) {
+        let sender = Sender {
+            load: &self.resources.load,
+            registration: &self.session.registration,
+            access: &*self.access,
+        };
+        self.tally.on_reply(reply, bytes, now, &sender);
     }
 
     /// Runs the pending units, and checks the user again for the command that follows.
@@ -423,10 +439,9 @@ impl Connection {
         }
         let mut has_waited = false;
         loop {
-            while let Some(Unit::Ready(reply)) = self.pending.front() {
-                self.tally.on_reply(reply, Instant::now());
-                self.wire.send(reply, self.session.protocol);
-                self.pending.pop_front();
+            let is_ready = |unit: &mut Unit| matches!(unit, Unit::Ready(_));
+            while let Some(Unit::Ready(reply)) = self.pending.pop_front_if(is_ready) {
+                self.reply(&reply, Instant::now());
             }
             // The next commit may take long, so the client gets the replies so far. One that reads
             // none is stopped here before it causes more.
@@ -461,8 +476,7 @@ impl Connection {
                     let replies = executor.run(&mut self.pending, &mut self.pipeline).await;
                     let now = Instant::now();
                     for reply in replies {
-                        self.tally.on_reply(&reply, now);
-                        self.wire.send(&reply, self.session.protocol);
+                        self.reply(&reply, now);
                     }
                 }
                 Err(why) => self.pending[0] = Unit::Ready(why.clone().into()),
@@ -634,6 +648,7 @@ impl Connection {
                 }
             }
             self.on_read_ahead();
+            self.tally.traces.on_resumed(Instant::now());
         }
         Ok(())
     }

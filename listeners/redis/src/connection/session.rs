@@ -20,7 +20,7 @@ const LABEL_BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct Session {
-    registration: Registration,
+    pub(super) registration: Registration,
     pub(super) protocol: Protocol,
     pub(super) database: Database,
     pub(super) subscriptions: Subscriptions,
@@ -43,7 +43,7 @@ fn label(text: &[u8], what: &str) -> Result<String, Reply> {
 }
 
 /// The connections that `CLIENT LIST` is asked for.
-enum Filter {
+pub(super) enum Filter {
     All,
     /// The connections with subscriptions if true, and the others if false.
     Subscribed(bool),
@@ -51,7 +51,7 @@ enum Filter {
 }
 
 impl Filter {
-    fn parse(options: &[Bytes]) -> Result<Self, Reply> {
+    pub(super) fn parse(options: &[Bytes]) -> Result<Self, Reply> {
         let Some((option, values)) = options.split_first() else {
             return Ok(Self::All);
         };
@@ -74,7 +74,7 @@ impl Filter {
         }
     }
 
-    fn accepts(&self, connection: &Description) -> bool {
+    pub(super) fn accepts(&self, connection: &Description) -> bool {
         match self {
             Self::All => true,
             Self::Subscribed(wanted) => connection.is_subscribed() == *wanted,
@@ -127,6 +127,7 @@ impl Session {
     pub(super) fn record_command(&mut self, name: &'static str, arrived: Instant) -> bool {
         let mut description = self.registration.description();
         description.command = (name, arrived);
+        description.commands += 1;
         description.user.is_some()
     }
 
@@ -215,6 +216,7 @@ impl Session {
                     "getredir",
                     "id",
                     "info",
+                    "kill",
                     "list",
                     "setinfo",
                     "setname",

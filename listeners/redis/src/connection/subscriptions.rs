@@ -151,7 +151,7 @@ impl Connection {
             subscriptions.may_need_keys = false;
         }
         match outcome {
-            Ok(()) => self.tally.on_reply(&Reply::OK, Instant::now()),
+            Ok(()) => self.count_reply(&Reply::OK, 0, Instant::now()),
             Err(refusal) => {
                 self.send_confirmations().await?;
                 self.send(Err(refusal));

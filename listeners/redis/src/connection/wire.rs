@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::feed::Mailbox;
+use crate::info::NetBytes;
 use crate::limits::{
     COMMAND_BYTES_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, OUTPUT_BYTES_MAX,
     OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT,
@@ -76,6 +78,7 @@ pub(super) struct Wire {
     pub(super) is_closed: bool,
     /// The size of the replies that the user's rate limits have not counted yet.
     pub(super) uncounted_bytes: usize,
+    pub(super) net_bytes: Arc<NetBytes>,
     /// The time since which the connection has waited with little progress.
     waiting_since: Option<Instant>,
     /// Bytes read and written since then.
@@ -115,6 +118,7 @@ impl Wire {
             has_ended: false,
             is_closed: false,
             uncounted_bytes: 0,
+            net_bytes: Arc::default(),
             waiting_since: None,
             progress_bytes: 0,
             output_charge: budget.charge(Party::default()),
@@ -140,14 +144,17 @@ impl Wire {
         self.output_charge.assign(party);
     }
 
-    pub(super) fn send(&mut self, reply: &Reply, protocol: Protocol) {
+    /// Queues a reply, and returns its size.
+    pub(super) fn send(&mut self, reply: &Reply, protocol: Protocol) -> usize {
         let before = self.unsent_bytes();
         match reply {
             Reply::Bulk(value) if value.len() >= SHARED_BYTES_MIN => self.send_shared(value),
             _ => reply.encode(protocol, &mut self.output),
         }
-        self.uncounted_bytes += self.unsent_bytes() - before;
+        let bytes = self.unsent_bytes() - before;
+        self.uncounted_bytes += bytes;
         self.set_aside();
+        bytes
     }
 
     #[cold]
@@ -236,6 +243,7 @@ impl Wire {
                     pin!(wire.socket.read_buf(&mut wire.input)).poll(context)?
             {
                 wire.progress_bytes += read;
+                wire.net_bytes.input.fetch_add(read as u64, Relaxed);
                 wire.is_closed = read == 0;
                 wire.read_bytes = (4 * read).clamp(BUFFER_BYTES_MIN, INPUT_BYTES_MAX);
                 return Poll::Ready(Ok(if read > 0 {
@@ -358,6 +366,7 @@ impl Wire {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             (self.is_flushed, self.progress_bytes) = (false, self.progress_bytes + written);
+            self.net_bytes.output.fetch_add(written as u64, Relaxed);
             let Some(chunk) = self.chunks.front_mut() else {
                 self.output.advance(written);
                 continue;

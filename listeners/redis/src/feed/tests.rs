@@ -35,13 +35,18 @@ async fn subscribe_to_all() -> (Arc<Feed>, DuplexStream, watch::Sender<Phase>) {
         rejected: Arc::default(),
         resident_bytes: || None,
         scale_to_memory: |bytes| bytes,
+        load: Arc::default(),
+        disconnect: |_| false,
     };
     let listener = Arc::new(Listener::new(store.clone(), node));
     let ((mut client, socket), draining) = (duplex(1024), watch::Sender::default());
     let (socket, access) = (Box::new(socket), Box::new(OpenAccess(store)));
     tokio::spawn(connection::serve(
         socket,
-        address,
+        catena_shares::load::Remote {
+            connection: 1,
+            address,
+        },
         access,
         resources,
         listener,

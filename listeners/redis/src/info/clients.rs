@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use catena_shares::load::Remote;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -22,13 +23,20 @@ pub(crate) enum Wait {
     Unblocked(Reply),
 }
 
+/// The bytes that one connection has read from its socket, and written to it.
+#[derive(Debug, Default)]
+pub(crate) struct NetBytes {
+    pub(crate) input: AtomicU64,
+    pub(crate) output: AtomicU64,
+}
+
 /// The state of one connection. It is displayed as a line of `CLIENT LIST`.
 #[derive(Debug)]
 pub(crate) struct Description {
     pub(crate) id: u64,
     pub(crate) from: SocketAddr,
-    local: SocketAddr,
-    opened: Instant,
+    pub(crate) local: SocketAddr,
+    pub(crate) opened: Instant,
     /// `None` until the connection has authenticated.
     pub(crate) user: Option<String>,
     pub(crate) name: String,
@@ -36,6 +44,9 @@ pub(crate) struct Description {
     pub(crate) library_version: String,
     /// The last command, and the time of its arrival.
     pub(crate) command: (&'static str, Instant),
+    /// The number of commands that were admitted.
+    pub(crate) commands: u64,
+    net_bytes: Arc<NetBytes>,
     pub(crate) database: u8,
     pub(crate) protocol: i64,
     pub(crate) is_in_multi: bool,
@@ -76,7 +87,7 @@ impl fmt::Display for Description {
             f,
             "id={} addr={} laddr={} name={} age={} idle={} flags={flags} db={} sub={channels} \
              psub={patterns} ssub={shard_channels} multi={multi} cmd={} user={} redir={} resp={} \
-             lib-name={} lib-ver={}",
+             lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
             self.id,
             self.from,
             self.local,
@@ -90,6 +101,9 @@ impl fmt::Display for Description {
             self.protocol,
             self.library_name,
             self.library_version,
+            self.net_bytes.input.load(Ordering::Relaxed),
+            self.net_bytes.output.load(Ordering::Relaxed),
+            self.commands,
         )
     }
 }
@@ -104,11 +118,14 @@ pub(crate) struct Clients {
 impl Clients {
     pub(crate) fn register(
         self: &Arc<Self>,
-        from: SocketAddr,
+        from: Remote,
         local: SocketAddr,
         mailbox: &Arc<Mailbox>,
+        net_bytes: &Arc<NetBytes>,
     ) -> Registration {
-        let id = self.accepted.fetch_add(1, Ordering::Relaxed) + 1;
+        self.accepted.fetch_add(1, Ordering::Relaxed);
+        // `catena top` shows the same number.
+        let (id, from) = (from.connection, from.address);
         let opened = Instant::now();
         let description = Arc::new(Mutex::new(Description {
             id,
@@ -120,6 +137,8 @@ impl Clients {
             library_name: String::new(),
             library_version: String::new(),
             command: ("NULL", opened),
+            commands: 0,
+            net_bytes: Arc::clone(net_bytes),
             database: 0,
             protocol: 2,
             is_in_multi: false,
@@ -154,6 +173,16 @@ impl Clients {
             subscribed += usize::from(description.is_subscribed());
         }
         format!("blocked_clients:{blocked} tracking_clients:{tracking} pubsub_clients:{subscribed}")
+    }
+
+    /// Removes the connections that `is_meant` accepts, which must then close. Returns their IDs.
+    pub(crate) fn remove(&self, is_meant: impl Fn(&Description) -> bool) -> Vec<u64> {
+        let open: Vec<_> = self.open.lock().values().cloned().collect();
+        let meant = open.iter().map(|it| it.lock()).filter(|it| is_meant(it));
+        let mut ids = Vec::from_iter(meant.map(|description| description.id));
+        let mut open = self.open.lock();
+        ids.retain(|id| open.remove(id).is_some());
+        ids
     }
 
     /// Returns a line for each connection that `is_listed` accepts.

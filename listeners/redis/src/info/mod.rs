@@ -7,6 +7,7 @@
 
 mod census;
 mod clients;
+pub(crate) mod load;
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use self::census::{Census, Count};
+use self::load::{Sender, Trace, Traces};
 use crate::commands::config::Maxmemory;
 use crate::commands::{Call, Spec};
 use crate::commit::Executor;
@@ -32,7 +34,7 @@ use crate::{Store, commands};
 
 pub(crate) use catena_composite::DATABASE_ROWS;
 
-pub(crate) use self::clients::{Clients, Description, Registration, Wait};
+pub(crate) use self::clients::{Clients, Description, NetBytes, Registration, Wait};
 
 /// Time for which `INFO` waits for the cluster before it reports what it knew before.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -355,7 +357,8 @@ pub(crate) struct Tally {
     /// The last command, until it is queued or has its reply.
     current: Option<Arrival>,
     /// One entry for each unit that the connection has queued.
-    queued: VecDeque<(Option<Arrival>, Lookup)>,
+    queued: VecDeque<(Option<Arrival>, Lookup, Trace)>,
+    pub(crate) traces: Traces,
 }
 
 impl Tally {
@@ -364,6 +367,7 @@ impl Tally {
             totals: Arc::clone(totals),
             current: None,
             queued: VecDeque::new(),
+            traces: Traces::default(),
         }
     }
 
@@ -378,15 +382,20 @@ impl Tally {
     }
 
     /// Records that the last command has become `unit`.
-    pub(crate) fn on_queued(&mut self, unit: &Unit) {
+    pub(crate) fn on_queued(&mut self, unit: &Unit, is_in_block: bool) {
+        let trace = self.traces.begin(unit, is_in_block);
         self.queued
-            .push_back((self.current.take(), Lookup::of(unit)));
+            .push_back((self.current.take(), Lookup::of(unit), trace));
     }
 
-    /// Counts the reply of the oldest queued unit or, if there is none, of the last command.
-    pub(crate) fn on_reply(&mut self, reply: &Reply, now: Instant) {
-        let oldest = self.queued.pop_front();
-        let (arrival, lookup) = oldest.unwrap_or_else(|| (self.current.take(), Lookup::None));
+    /// Counts the reply, of `bytes`, to the oldest queued unit or, if there is none, to the last
+    /// command.
+    pub(crate) fn on_reply(&mut self, reply: &Reply, bytes: usize, now: Instant, to: &Sender<'_>) {
+        let (arrival, lookup, trace) = self.queued.pop_front().unwrap_or_else(|| {
+            let trace = self.traces.begin(&Unit::Ready(Reply::Null), false);
+            (self.current.take(), Lookup::None, trace)
+        });
+        self.traces.finish(to, trace, arrival, bytes, now);
         self.totals.add_lookups(&lookup, reply);
         if let Some((spec, arrived)) = arrival
             && let Some(totals) = self.totals.of(spec)

@@ -10,11 +10,13 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::limits;
 use catena_proto::op::Command;
+use catena_shares::load::Stage;
 
 use super::misses::Preread;
 use super::{Connection, RETRY_AFTER};
 use crate::replica::{PrereadRows, Submission};
 use crate::runtime::read::preread::preread_from_memory;
+use crate::runtime::server::load::keys_of;
 
 /// Maximum memory of one connection's held writes, including the rows that were read for them, in
 /// bytes.
@@ -65,20 +67,6 @@ impl HeldWrites {
     }
 }
 
-fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
-    let (key, batch) = match command {
-        Command::Write { key, .. } => (Some(key), None),
-        Command::Batch(batch) => (None, Some(batch)),
-        Command::Transaction(transaction) => (None, Some(&transaction.batch)),
-        // No order holds between a turn and a write.
-        Command::OpenSession | Command::CloseSession(_) | Command::Turn(_) => (None, None),
-        // These never arrive on a pipe.
-        Command::RaiseVersions(_) | Command::LoadRows(_) => (None, None),
-    };
-    key.into_iter()
-        .chain(batch.into_iter().flat_map(|batch| batch.keys()))
-}
-
 impl Connection {
     /// Holds a write until the earlier writes of its keys are submitted and, if `is_reading`, until
     /// its rows have been read from disk.
@@ -86,6 +74,7 @@ impl Connection {
         if self.held.bytes >= HELD_BYTES_MAX {
             return self.refuse_write(&write, self.held_limit_exceeded());
         }
+        self.enter(Stage::Disk, &write);
         self.held.arrivals += 1;
         let number = self.held.arrivals;
         if is_reading {
@@ -132,6 +121,7 @@ impl Connection {
     pub(super) fn release_writes(&mut self) {
         let mut ready = self.held.take_ready();
         for (shard, write) in &mut ready {
+            self.enter(Stage::Commit, write);
             // Refresh the rows. The head would send back a write with outdated ones, and later
             // writes of the key would overtake it.
             if let Ok(prior) =
@@ -141,6 +131,11 @@ impl Connection {
             }
         }
         self.submit(ready);
+    }
+
+    fn enter(&mut self, stage: Stage, write: &Submission) {
+        let call = self.pending.call(write.request.reply_to.request);
+        self.traces.enter(stage, call.into_iter());
     }
 
     fn held_limit_exceeded(&self) -> Refusal {

@@ -17,6 +17,7 @@ mod service;
 mod share;
 mod sizes;
 mod tally;
+mod traces;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use catena_proto::transaction::batch_of;
 use catena_proto::turn::{Granted, Turn};
 use catena_security::Caller;
 use catena_shares::Demand;
+use catena_shares::load::Remote;
 use catena_transport::{PipeHandler, PipeRequests};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -54,6 +56,7 @@ pub(crate) use self::service::PipeService;
 use self::share::QueueDelay;
 use self::sizes::{SizePredictor, is_oversized, response_bytes, use_unary, value_bytes};
 use self::tally::{Tally, Ticket};
+use self::traces::Traces;
 use super::ServerContext;
 use super::admit::{Admitted, AdmittedBody, Sender};
 use super::budget::Charge;
@@ -120,6 +123,7 @@ struct Connection {
     /// The wait of a frame of large responses.
     release: Option<Release>,
     tally: Tally,
+    traces: Traces,
     /// The error that ends the stream once every accepted request has its response. A request
     /// without a response was therefore not executed.
     ended: Option<Refusal>,
@@ -204,14 +208,21 @@ fn invalid(why: &ParseError) -> Refusal {
 }
 
 impl Connection {
-    fn new(ctx: Arc<ServerContext>, caller: Caller, is_forwarded: bool) -> Self {
+    /// `remote` is `None` for a pipe within the process.
+    fn new(
+        ctx: Arc<ServerContext>,
+        caller: Caller,
+        remote: Option<Remote>,
+        is_forwarded: bool,
+    ) -> Self {
         let (number, queue) = ctx.replies.connect();
         Self {
             closed: Closed::new(&ctx.lifecycle),
             tally: Tally::new((!is_forwarded).then(|| Arc::clone(&ctx.metrics.requests))),
+            traces: Traces::default(),
             ctx,
             owner: caller.session_owner(),
-            sender: Sender::of_pipe(caller, number),
+            sender: Sender::of_pipe(caller, number, remote),
             number,
             queue,
             demand: Demand::Light,
@@ -299,7 +310,7 @@ impl Connection {
         let sender = self.sender.clone();
         let rights = self.ctx.rights_of(&sender);
         for call in calls {
-            let (ticket, call) = match call {
+            let (mut ticket, call) = match call {
                 Ok((id, Ok(it))) => (self.tally.begin(id, Op::of(&it.body), it.shard, now), it),
                 Err(why) => {
                     read = Err(invalid(&why));
@@ -311,6 +322,9 @@ impl Connection {
                     continue;
                 }
             };
+            if sender.client().is_some() {
+                ticket.trace = self.traces.begin(&call.body, delay);
+            }
             let mut body = match self.ctx.admit_in(&rights, call.body) {
                 Ok(body) => body,
                 Err(refusal) => {
@@ -569,9 +583,14 @@ impl Connection {
             }
             bytes += weight;
             self.tally.finish(call, &response, now);
+            if let Some(client) = self.sender.client() {
+                let to = (&*self.ctx.load, client);
+                self.traces.finish(to, call, value_bytes(&response), now);
+            }
             put_response(&mut frame, call.id, &response);
         }
         self.tally.record(now);
+        self.on_responses_held();
         let party = self.sender.party();
         self.charge = self.ctx.responses.charge(party, self.responses.bytes);
         frame

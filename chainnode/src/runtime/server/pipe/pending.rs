@@ -54,6 +54,12 @@ impl PendingWrites {
         Some(pending)
     }
 
+    /// Returns the call of the write with this number, which must be pending.
+    pub(crate) fn call(&self, number: u64) -> Option<Ticket> {
+        let (_, slot) = self.slots.get(number as u32 as usize)?;
+        slot.as_ref().map(|pending| pending.call)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.vacant.len()
     }
@@ -77,6 +83,7 @@ mod tests {
                 op: Op::Put,
                 shard: ShardId::new(1),
                 since: Mono::ZERO,
+                trace: 0,
             },
             shard: ShardId::new(1),
             retry: None,

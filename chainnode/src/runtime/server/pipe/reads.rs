@@ -15,9 +15,11 @@ use catena_proto::ids::Seq;
 use catena_proto::limits::PIPE_FRAME_BYTES_MAX;
 use catena_proto::op::Row;
 use catena_shares::REQUEST_COST;
+use catena_shares::load::Stage;
 use futures::{FutureExt, StreamExt};
 
 use super::tally::Ticket;
+use super::traces::UNTRACED;
 use super::{Connection, Frame, Get, ResponseQueue, WaitingGet, use_unary, value_bytes};
 use crate::replica::{KeyState, ReadView, Replica};
 use crate::runtime::base::clock;
@@ -71,10 +73,17 @@ impl Connection {
             && release.poll_unpin(context).is_pending()
         {
             self.charge = self.ctx.responses.charge(party, bytes);
+            self.on_responses_held();
             return Poll::Pending;
         }
         self.release = None;
         Poll::Ready(self.pack())
+    }
+
+    /// Records that the queued responses have to wait for a later frame.
+    pub(super) fn on_responses_held(&mut self) {
+        let newest_first = self.responses.queue.iter().rev().map(|(call, _)| *call);
+        self.traces.enter(Stage::Reply, newest_first);
     }
 
     /// Resumes the postponed reads that are still valid.
@@ -133,6 +142,8 @@ impl Connection {
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
         let (done, waits, misses) = self.read_from_memory(&gets);
         self.reads.extend(gets.drain(done..).map(Get::wait));
+        self.traces
+            .enter(Stage::Disk, misses.iter().map(|get| get.call));
         self.misses.add_gets(misses);
         self.wait_for_commits(waits);
     }
@@ -168,6 +179,7 @@ impl Connection {
                 self.refuse(get.call, refusal);
                 continue;
             }
+            self.traces.enter(Stage::Commit, [get.call].into_iter());
             let path = Arc::clone(&self.ctx.reads);
             let wait = async move {
                 if get.stale.is_some_and(|bound| !is_bounded(bound)) {
@@ -419,6 +431,7 @@ impl Connection {
                 op,
                 shard,
                 since,
+                trace: UNTRACED,
             };
             match self.ctx.admit_in(&rights, Bytes::clone(key)) {
                 Ok(key) => gets.push(Get {

@@ -35,8 +35,8 @@ impl PipeService {
         socket: catena_transport::Connection,
         admission: Arc<Admission>,
     ) {
-        let ctx = &self.0;
-        let open = |caller| Connection::new(Arc::clone(ctx), caller, false);
+        let (ctx, remote) = (&self.0, Some(socket.remote()));
+        let open = |caller| Connection::new(Arc::clone(ctx), caller, remote, false);
         let refused = |reason| ctx.metrics.requests.record_error(Op::Pipe, reason);
         // The pipe ends by itself when the node stops, unless its client does not read.
         let stopped = Closed::new(&ctx.lifecycle);
@@ -72,7 +72,7 @@ impl LocalPipes {
     pub fn open(&self, headers: &http::HeaderMap) -> Option<Box<dyn PipeHandler + Send>> {
         let ctx = self.0.upgrade();
         let ctx = ctx.filter(|ctx| !ctx.lifecycle.is_stopping())?;
-        let open = |caller| Connection::new(Arc::clone(&ctx), caller, false);
+        let open = |caller| Connection::new(Arc::clone(&ctx), caller, None, false);
         open_local_pipe(&ctx.security, headers, open)
     }
 }
@@ -113,8 +113,9 @@ impl StreamingService<Bytes> for Pipe {
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
         let (caller, is_forwarded) = (Caller::of(&request), is_forwarded(request.metadata()));
+        let remote = catena_transport::remote_of(request.extensions());
         ready(Ok(Response::new(Responses {
-            connection: Connection::new(Arc::clone(&self.0), caller, is_forwarded),
+            connection: Connection::new(Arc::clone(&self.0), caller, remote, is_forwarded),
             requests: request.into_inner(),
         })))
     }

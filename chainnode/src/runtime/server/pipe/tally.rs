@@ -7,6 +7,7 @@ use catena_proto::call::{CallId, CallResponse};
 use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
+use super::traces::UNTRACED;
 use crate::runtime::base::metrics::{Op, RequestMetrics};
 
 /// A call from its arrival to its response.
@@ -18,6 +19,8 @@ pub(crate) struct Ticket {
     pub(crate) shard: ShardId,
     /// The arrival time.
     pub(crate) since: Mono,
+    /// The call's slot in the pipe's `Traces`.
+    pub(crate) trace: u32,
 }
 
 /// The calls of one pipe that the metrics do not include yet.
@@ -53,6 +56,7 @@ impl Tally {
             op,
             shard,
             since,
+            trace: UNTRACED,
         }
     }
 

@@ -24,6 +24,7 @@ use catena_proto::turn::{GrantRequest, Granted, Turn};
 use catena_proto::watch::WatchCall;
 use catena_proto::wire;
 use catena_shares::REQUEST_COST;
+use catena_shares::load::Stage;
 use futures::{StreamExt, TryFutureExt};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -31,11 +32,13 @@ use tonic::{Request, Response, Status};
 use super::requester::Requester;
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest, Submission};
 use crate::runtime::base::clock;
+use crate::runtime::base::metrics::Op;
 use crate::runtime::read::preread::preread;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::budget::{CALL_PATIENCE, charged};
 use crate::runtime::server::forward::Forwarder;
+use crate::runtime::server::load::named_keys;
 use crate::runtime::server::response_size::{element_bytes, split_watch};
 use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
@@ -73,6 +76,10 @@ pub(super) enum Head {
 
 pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
     Refusal::new(Reason::Invalid, why.to_string()).to_status()
+}
+
+fn keys_of(calls: &[Admitted<GetCall>]) -> impl Iterator<Item = &[u8]> + Clone {
+    calls.iter().map(|call| &call.key[..])
 }
 
 impl KvService {
@@ -248,7 +255,7 @@ impl KvService {
     async fn respond<T: Message, F: Future<Output = Result<T, Status>>>(
         &self,
         by: &Requester,
-        calls: &[Admitted<GetCall>],
+        (op, calls): (Op, &[Admitted<GetCall>]),
         read: impl Fn() -> F,
     ) -> Result<Response<T>, Status> {
         let (budget, party) = (&self.ctx.responses, by.sender.party());
@@ -256,12 +263,15 @@ impl KvService {
         let known = self.ctx.large_keys.entry(first_key);
         let expected = known.expected_bytes();
         let mut slot = None;
+        let mut timer = self.ctx.time(&by.sender, (op, keys_of(calls)), Stage::Read);
         // Nothing has been read yet, so the call can wait for as long as its client does.
         if let Some(bytes) = expected {
+            timer.enter(Stage::Queue);
             slot = Some(Box::pin(self.ctx.large_gets.enter(party, bytes)).await);
             if let Some(release) = self.ctx.bulk.enqueue(party, bytes) {
                 let _ = release.await;
             }
+            timer.enter(Stage::Read);
         }
         let size = |message: &T| {
             let bytes = message.encoded_len();
@@ -275,7 +285,10 @@ impl KvService {
             let recheck = by.sender.recheck_if_enforced(&self.ctx.security);
             calls.iter().try_for_each(|call| recheck.confirm(call))?;
         }
-        let unexpected_bytes = message.encoded_len().saturating_sub(expected.unwrap_or(0));
+        timer.enter(Stage::Reply);
+        let bytes = message.encoded_len();
+        self.ctx.record_response(&by.sender, keys_of(calls), bytes);
+        let unexpected_bytes = bytes.saturating_sub(expected.unwrap_or(0));
         self.ctx
             .traffic
             .record(by.sender.source(), REQUEST_COST + unexpected_bytes);
@@ -395,7 +408,8 @@ impl wire::kv_server::Kv for KvService {
             self.get_one(call.clone(), by)
                 .map_ok(wire::GetResponse::from)
         };
-        self.respond(by, std::slice::from_ref(&call), read).await
+        let calls = std::slice::from_ref(&call);
+        self.respond(by, (Op::Get, calls), read).await
     }
 
     async fn put(
@@ -431,7 +445,7 @@ impl wire::kv_server::Kv for KvService {
         let calls = get_calls(request.into_inner()).map_err(invalid)?;
         let calls = self.ctx.admit_gets(&by.sender, calls)?;
         let read = || self.get_rows(calls.clone(), allow_partial, by);
-        self.respond(by, &calls, read).await
+        self.respond(by, (Op::GetMany, &calls), read).await
     }
 
     async fn delete_range(
@@ -442,6 +456,9 @@ impl wire::kv_server::Kv for KvService {
         let call = DeleteRangeCall::try_from(request.into_inner()).map_err(invalid)?;
         let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
+        let start = call.range.start.clone();
+        let deletion = (Op::DeleteRange, std::iter::once(&start[..]));
+        let _timer = self.ctx.time(&by.sender, deletion, Stage::Commit);
         self.delete_first_keys(call, by).await.map(Response::new)
     }
 
@@ -489,6 +506,7 @@ impl wire::kv_server::Kv for KvService {
         let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
         let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
+        let start = call.range.start.clone();
         let pages = if is_consistent {
             self.begin_consistent_scan(call, by).await?
         } else if call.one_moment && call.reverse {
@@ -496,6 +514,7 @@ impl wire::kv_server::Kv for KvService {
         } else {
             self.begin_scan(call, by).await?
         };
+        let pages = self.ctx.record_stream(by.sender.clone(), start, pages);
         Ok(Response::new(pages))
     }
 
@@ -510,7 +529,9 @@ impl wire::kv_server::Kv for KvService {
         let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
         let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
+        let (sender, start) = (by.sender.clone(), call.range.start.clone());
         let messages = self.begin_watch(call, by).await?;
+        let messages = self.ctx.record_stream(sender, start, messages);
         Ok(crate::watch::runtime::body::respond(split_watch(
             messages,
             allow_partial,
@@ -676,6 +697,8 @@ impl KvService {
         let write = call.and_then(|call| self.admitted_write(call, &by));
         async move {
             let (by, write) = (&by, write.as_ref().map_err(Status::clone)?);
+            let named = (Op::of_command(&write.command), named_keys(&write.command));
+            let _timer = self.ctx.time(&by.sender, named, Stage::Commit);
             if session.is_some() {
                 Box::pin(self.check_session_shard(session, write, by)).await?;
             }
@@ -686,6 +709,10 @@ impl KvService {
             let response = self.write(write, by).await?;
             let values = response.found.iter().map(|row| row.value.len());
             let row_bytes = batch_overhead_bytes(response.found.len()) + values.sum::<usize>();
+            if !response.found.is_empty() {
+                self.ctx
+                    .record_response(&by.sender, named_keys(&write.command), row_bytes);
+            }
             let charge = self.ctx.responses.charge(by.sender.party(), row_bytes);
             Ok(charged(Response::new(response), charge))
         }

@@ -169,6 +169,7 @@ impl Executor {
             }
             Err(failure) => (transaction.error_replies(&failure), true),
         };
+        self.record_shared(&transaction.units[..replies.len()]);
         let contended_groups = if has_failed {
             0
         } else {
