@@ -19,4 +19,5 @@ mod metrics;
 mod splits;
 mod stock_grpc;
 mod storage;
+mod top;
 mod transactions;

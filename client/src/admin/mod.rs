@@ -26,6 +26,8 @@ pub mod restore;
 mod sample;
 mod shards;
 mod status;
+#[doc(hidden)]
+pub mod top;
 mod wait;
 
 use std::time::Duration;

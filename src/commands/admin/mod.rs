@@ -7,6 +7,7 @@ mod backup;
 mod chain;
 mod config;
 mod controller;
+mod disconnect;
 mod events;
 mod master;
 mod may_stop;
@@ -19,6 +20,7 @@ mod scaling;
 mod settings;
 mod status;
 mod timestamp;
+mod top;
 pub(super) mod version_floor;
 mod why;
 
@@ -32,6 +34,10 @@ use crate::cli::runtime::{run_multi_threaded, run_single_threaded as block_on};
 pub(crate) enum Command {
     /// Show the health of the cluster; works while parts of it are down
     Status(status::Args),
+    /// Show the busiest keys, users and connections, and the slowest requests
+    Top(top::Args),
+    /// Close a client's connection, or all connections of a user
+    Disconnect(disconnect::Args),
     /// Inspect, split and merge chains, and change their members
     #[command(
         subcommand,
@@ -102,6 +108,8 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::Status(args) => block_on(status::run(args, global, output)),
+        Command::Top(args) => block_on(top::run(&args, global, output)),
+        Command::Disconnect(args) => block_on(disconnect::run(args, global, output)),
         Command::Chain(command) => block_on(chain::run(command, global, output)),
         Command::Node(command) => block_on(node::run(command, global, output)),
         Command::Master(command) => block_on(master::run(command, global, output)),
