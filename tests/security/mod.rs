@@ -22,6 +22,7 @@ mod roles;
 mod routes;
 mod sdk_rotation;
 mod tools;
+mod top;
 mod transactions;
 mod unauthenticated;
 mod user_limits;

@@ -33,13 +33,14 @@ const ASSETS: &[(&str, &str)] = assets!(
     "page.css" "panels.css"
 );
 
-pub(crate) fn routes(cache: Arc<Cache>) -> Router {
+pub(crate) fn routes(cache: Arc<Cache>, top: Router) -> Router {
     Router::new()
         .route("/", get(page))
         .route("/console/state", get(state))
         .route("/console/{file}", get(asset))
-        .layer(map_response(protect))
         .with_state(cache)
+        .merge(top)
+        .layer(map_response(protect))
 }
 
 async fn page() -> Response {
@@ -74,7 +75,7 @@ async fn state(State(cache): State<Arc<Cache>>, request: HeaderMap) -> Response 
     (headers, typed("application/json", latest.json)).into_response()
 }
 
-fn typed(media_type: &str, body: impl IntoResponse) -> Response {
+pub(crate) fn typed(media_type: &str, body: impl IntoResponse) -> Response {
     let content_type = format!("{media_type}; charset=utf-8");
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
 }

@@ -22,6 +22,7 @@ mod poll;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod top;
 mod traffic;
 
 use std::sync::Arc;
@@ -51,7 +52,8 @@ pub struct ConsoleConfig {
 #[inline(never)]
 pub fn start(config: ConsoleConfig) -> Router {
     let cache = Arc::new(collector::Cache::default());
+    let top = top::start(config.clone());
     let collector = collector::run(config, Arc::clone(&cache), schedule::SAMPLE_INTERVAL_MIN);
     catena_daemon::essential::spawn("console", collector);
-    http::routes(cache)
+    http::routes(cache, top)
 }

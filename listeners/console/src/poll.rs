@@ -33,7 +33,7 @@ pub(crate) const IN_FLIGHT_MAX: usize = 32;
 const CONNECTIONS_KEPT_MAX: usize = 64;
 /// The keepalive of the console's connections. Pings can be rare, because a failed call closes its
 /// connection.
-const KEEPALIVE: Keepalive = Keepalive {
+pub(crate) const KEEPALIVE: Keepalive = Keepalive {
     connect_timeout: CALL_TIMEOUT,
     interval: Duration::from_secs(30),
     timeout: Duration::from_secs(10),
@@ -144,7 +144,11 @@ pub(crate) async fn call<T>(pending: impl Future<Output = Result<T, Status>>) ->
     })
 }
 
-async fn status(mut admin: Admin, peer: Peer, cluster_id: Bytes) -> Result<ProcessStatus, String> {
+pub(crate) async fn status(
+    mut admin: Admin,
+    peer: Peer,
+    cluster_id: Bytes,
+) -> Result<ProcessStatus, String> {
     Ok(if peer == Peer::AnyMaster {
         let request = wire::MasterStatusRequest {
             cluster_id,

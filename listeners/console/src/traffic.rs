@@ -50,6 +50,8 @@ struct Counters {
     incarnation: u64,
     uptime_ms: u64,
     client_reads: u64,
+    /// The writes that a listener has committed together with others.
+    shared_writes: u64,
     /// 0 if the node does not report it.
     cpu_time_ms: u64,
     stats: RequestStats,
@@ -61,7 +63,8 @@ impl Counters {
         Some(Self {
             incarnation: status.incarnation,
             uptime_ms: status.uptime_ms,
-            client_reads: usage.client_reads,
+            client_reads: usage.client_reads.saturating_add(usage.shared_reads),
+            shared_writes: usage.shared_writes,
             cpu_time_ms: usage.cpu_time_ms,
             stats: usage.requests.clone()?.try_into().ok()?,
         })
@@ -76,7 +79,8 @@ impl Counters {
         let stats = self.stats.since(&earlier.stats);
         let rates = Rates {
             reads: rate(self.client_reads.saturating_sub(earlier.client_reads)),
-            writes: rate(stats.writes.total()),
+            writes: rate(stats.writes.total())
+                + rate(self.shared_writes.saturating_sub(earlier.shared_writes)),
             failed: rate(stats.failed),
         };
         let cpu_ms_per_s = rate(self.cpu_time_ms.saturating_sub(earlier.cpu_time_ms));

@@ -3,6 +3,7 @@
 mod browser;
 mod knowledge;
 mod reading;
+mod top;
 
 use rustix::process::Signal;
 use serde_json::json;

@@ -52,6 +52,7 @@ async fn gate(
         Err(refusal) => return refuse(&refusal),
     };
     request.headers_mut().remove(access::AUTHORIZATION_HEADER);
+    request.extensions_mut().insert(caller.clone());
     let response = next.run(request).await;
     if rule == Rule::Open && response.status().is_server_error() && is_stranger(&security, &caller)
     {
