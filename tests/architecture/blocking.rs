@@ -80,6 +80,7 @@ const MAY_BLOCK: &[(&str, &str)] = &[
 const MAY_SPAWN: &[&str] = &[
     "chainnode/src/runtime/node/services.rs:serve_grpc",
     "chainnode/src/runtime/peer/light_clients.rs",
+    "chainnode/src/runtime/peer/shared_requests.rs",
     "chainnode/src/runtime/server/bulk.rs",
     "chainnode/src/runtime/server/forward/pipes.rs",
     "chainnode/src/runtime/server/unary/scans.rs",
