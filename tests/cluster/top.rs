@@ -231,7 +231,7 @@ fn the_load_of_a_node_of_the_previous_release_is_unknown() {
     cluster.run(&["top"]).ended(5);
     cluster.kill(1);
     cluster.upgrade(1);
-    cluster.wait_listening(1);
+    cluster.wait_healthy();
     let nodes = &top(&cluster)["nodes"];
     assert!(nodes[0]["requests_per_s"].is_number(), "{nodes}");
     assert!(nodes[1]["unknown"].to_string().contains("0.6"), "{nodes}");
