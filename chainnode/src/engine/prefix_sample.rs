@@ -2,6 +2,10 @@
 //!
 //! A sample starts from the durable one, which is too coarse for a small quota and includes the
 //! overhead of rows. Those keys are *rough* until a background read has replaced them.
+//!
+//! That read takes seconds for millions of rows, and writers near a limit wait for a rough size. So
+//! the durable keys are first *weighed*: their rows are read, and the overhead is taken out. The size
+//! then counts as soon as it rests on enough keys, which for a large prefix is at once.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::Bound;
@@ -12,10 +16,11 @@ use catena_proto::range::KeyRange;
 use foldhash::fast::FixedState;
 
 use super::EngineError;
-use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES};
+use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES, row_bytes};
+use super::rows::data_bytes;
 use crate::space::quota::Limit;
 use crate::space::quota::sampling::{
-    DURABLE_UNIT_BYTES, HASHED_PREFIX, Hashing, Reading, Unit, Weights,
+    DURABLE_UNIT_BYTES, HASHED_PREFIX, Hashing, Reading, Unit, Weights, hash_of,
 };
 
 const _: () = assert!(DURABLE_UNIT_BYTES == SAMPLE_UNIT_BYTES && HASHED_PREFIX == ROWS_PREFIX);
@@ -26,6 +31,10 @@ const GROWTH_MAX: u64 = 2;
 const ROUGH_GROWTH_MAX: u64 = 8;
 /// The rows that one step reads by their keys.
 const STEP_KEYS_MAX: usize = 64;
+/// A size counts once it is this many standard errors: the documented tenth is then four of them.
+const ERRORS_PER_SIZE_MIN: u64 = 40;
+/// The durable keys that are added to the error, since rows without any such key show none.
+const UNSEEN_KEYS: u64 = 4;
 
 /// An engine's estimates of the keys and values under prefixes. Every method may block.
 pub trait PrefixSizes {
@@ -57,6 +66,8 @@ pub(super) struct PrefixSample {
     /// The size for which the unit was chosen.
     pub(super) tuned_bytes: u64,
     rough: VecDeque<KeyRange>,
+    /// The durable keys that remain to be weighed; `None` if only reading `rough` can tell its size.
+    unweighed: Option<Vec<Bytes>>,
     /// The hashes of the keys that have changed during a step; `None` if no valid step runs.
     changed: Option<HashSet<u64, FixedState>>,
 }
@@ -67,6 +78,25 @@ pub(super) struct Step {
     pub(super) range: KeyRange,
     /// The first keys of the range, if no other row can be selected.
     pub(super) keys: Option<Vec<Bytes>>,
+    /// The sample's unit, if `keys` are durable ones that the step only weighs.
+    weighs_for: Option<Unit>,
+}
+
+impl Step {
+    /// Returns the size with which the encoded `row` of one of [`Self::keys`] enters the sample.
+    pub(super) fn size_of(&self, key: &[u8], row: &[u8]) -> u64 {
+        let bytes = data_bytes(key, row);
+        let Some(unit) = self.weighs_for else {
+            return bytes;
+        };
+        let stored_bytes = row_bytes(key, row.len()).min(DURABLE_UNIT_BYTES);
+        // A key stands for at least a unit, so only a share of the lighter ones may stay.
+        if hash_of(key) % DURABLE_UNIT_BYTES * unit.bytes() < bytes * DURABLE_UNIT_BYTES {
+            bytes * DURABLE_UNIT_BYTES / stored_bytes
+        } else {
+            0
+        }
+    }
 }
 
 /// The result of a step.
@@ -90,6 +120,7 @@ impl PrefixSample {
             bytes: 0,
             tuned_bytes: bytes,
             rough: VecDeque::new(),
+            unweighed: None,
             changed: None,
         }
     }
@@ -107,6 +138,7 @@ impl PrefixSample {
     /// Drops the keys that a sample for about `bytes` does not select. It selects no others, so no
     /// row has to be read.
     pub(super) fn thin_out(&mut self, bytes: u64) {
+        self.stop_weighing();
         (self.unit, self.tuned_bytes) = (Unit::for_size(bytes).max(self.unit), bytes);
         (self.weights, self.bytes) = (Arc::default(), 0);
         for (key, row_bytes) in std::mem::take(&mut self.rows) {
@@ -135,6 +167,31 @@ impl PrefixSample {
         !self.rough.is_empty()
     }
 
+    /// Returns true if the size is within the documented error, even if rows are still rough.
+    pub(super) fn is_reliable(&self) -> bool {
+        let standard_error = || {
+            let weights = self.weights.values().copied();
+            let sampled = weights.filter(|weight| *weight < DURABLE_UNIT_BYTES);
+            let variance: u64 = sampled.map(|weight| weight.pow(2)).sum();
+            (variance + UNSEEN_KEYS * DURABLE_UNIT_BYTES.pow(2)).isqrt()
+        };
+        let is_weighed = self.unweighed.as_ref().is_some_and(Vec::is_empty);
+        !self.is_rough() || (is_weighed && self.bytes >= ERRORS_PER_SIZE_MIN * standard_error())
+    }
+
+    /// Makes the next steps weigh the keys of a sample that has just started from the durable one.
+    pub(super) fn start_weighing(&mut self) {
+        // With a larger unit, the steps read only those keys anyway.
+        let is_finer = self.unit.bytes() < DURABLE_UNIT_BYTES;
+        self.unweighed = is_finer.then(|| self.rows.keys().cloned().collect());
+    }
+
+    fn stop_weighing(&mut self) {
+        if self.unweighed.take().is_some_and(|keys| !keys.is_empty()) {
+            self.changed = None;
+        }
+    }
+
     /// Adds the durable sample's `rows` of a range that was not written by commits.
     pub(super) fn add_rough(&mut self, range: &KeyRange, rows: &[(Bytes, u64)]) {
         if let Some(range) = range.overlap(&KeyRange::prefix(self.prefix.clone())) {
@@ -142,6 +199,7 @@ impl PrefixSample {
                 self.set(key, self.hashing.of(key), *weight);
             }
             self.rough.push_back(range);
+            self.stop_weighing();
         }
     }
 
@@ -168,14 +226,14 @@ impl PrefixSample {
             .fold((0, 0), |(bytes, squares), (_, weight)| {
                 (bytes + weight, squares + self.unit.square(weight))
             });
+        let mut rough = self.rough.iter();
+        let has_unread_rows = rough.any(|rough| rough.overlap(range).is_some());
         Reading {
             bytes,
             squares,
             hashing: self.hashing,
-            is_rough: self
-                .rough
-                .iter()
-                .any(|rough| rough.overlap(range).is_some()),
+            is_rough: has_unread_rows && !self.is_reliable(),
+            has_unread_rows,
             unit: self.unit,
             weights: Arc::clone(&self.weights),
         }
@@ -185,16 +243,19 @@ impl PrefixSample {
     pub(super) fn begin_step(&mut self) -> Option<Step> {
         let range = self.rough.front()?.clone();
         self.changed = Some(HashSet::default());
-        let keys = self
-            .within(&range)
-            .take(STEP_KEYS_MAX)
-            .map(|(key, _)| key.clone());
         let has_all_keys =
             self.hashing == Hashing::Public && self.unit.bytes() >= DURABLE_UNIT_BYTES;
+        let unweighed = self.unweighed.as_ref();
+        let to_weigh = unweighed.and_then(|keys| keys.rchunks(STEP_KEYS_MAX).next());
+        let to_read = || {
+            let keys = self.within(&range).take(STEP_KEYS_MAX);
+            has_all_keys.then(|| keys.map(|(key, _)| key.clone()).collect())
+        };
         Some(Step {
             prefix: self.prefix.clone(),
-            keys: has_all_keys.then(|| keys.collect()),
-            range: range.clone(),
+            keys: to_weigh.map(Vec::from).or_else(to_read),
+            weighs_for: to_weigh.map(|_| self.unit),
+            range,
         })
     }
 
@@ -202,11 +263,21 @@ impl PrefixSample {
         let Some(changed) = self.changed.take() else {
             return;
         };
+        let unweighed = self.unweighed.as_mut().filter(|keys| !keys.is_empty());
+        let is_weighing = unweighed.is_some();
+        if let Some(keys) = unweighed {
+            keys.truncate(keys.len().saturating_sub(STEP_KEYS_MAX));
+        }
         for (key, row_bytes) in &read.sizes {
             let hash = self.hashing.of(key);
-            if !changed.contains(&hash) {
+            // A durable key that was written before its step stands for no others any more.
+            let is_current = is_weighing && self.weights.get(&hash) != Some(&DURABLE_UNIT_BYTES);
+            if !is_current && !changed.contains(&hash) {
                 self.set(key, hash, *row_bytes);
             }
+        }
+        if is_weighing {
+            return;
         }
         if let Some((KeyRange { end, .. }, start)) = self.rough.pop_front().zip(read.next.clone()) {
             let rest = KeyRange { start, end };
@@ -251,6 +322,50 @@ impl PrefixSample {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn weighing_keeps_a_row_that_was_written_since_and_ends_with_a_transfer() {
+        let (all, durable) = (KeyRange::all(), |key: &'static str| {
+            (key.into(), DURABLE_UNIT_BYTES)
+        });
+        let mut sample = PrefixSample::new("p/".into(), 1 << 20, Hashing::Public);
+        sample.add_rough(
+            &all,
+            &[durable("p/a"), durable("p/b"), ("p/c".into(), 99 << 20)],
+        );
+        sample.start_weighing();
+        sample.observe(b"p/a", 5000);
+        assert!(sample.reading(&all).is_rough);
+        let keys = sample.begin_step().and_then(|step| step.keys);
+        let sizes = keys.into_iter().flatten().map(|key| (key, 100_000));
+        let (sizes, next) = (sizes.collect(), None);
+        sample.finish_step(&StepRows { sizes, next });
+        let reading = sample.reading(&all);
+        assert_eq!(reading.bytes, 105_000 + (99 << 20));
+        assert!(reading.has_unread_rows && !reading.is_rough);
+        sample.add_rough(&all, &[durable("p/d")]);
+        assert!(sample.reading(&all).is_rough);
+    }
+
+    #[test]
+    fn weighed_keys_that_are_lighter_than_the_unit_do_not_inflate_the_size() {
+        const ROWS: u64 = 1_000_000;
+        let unit = Unit::for_size(512 << 20);
+        let step = Step {
+            prefix: Bytes::new(),
+            range: KeyRange::all(),
+            keys: None,
+            weighs_for: Some(unit),
+        };
+        // An empty value, so that three quarters of each row are overhead.
+        let row = [0; 13];
+        let keys = (0..ROWS).map(|no| (no.to_be_bytes(), hash_of(&no.to_be_bytes())));
+        let durable =
+            keys.filter(|(key, hash)| hash % DURABLE_UNIT_BYTES < row_bytes(key, row.len()));
+        let weights = durable.map(|(key, hash)| unit.weight(hash, step.size_of(&key, &row)));
+        let bytes: u64 = weights.sum();
+        assert!((5 * ROWS..11 * ROWS).contains(&bytes), "{bytes}");
+    }
 
     #[test]
     fn a_step_does_not_bring_back_rows_that_were_removed_meanwhile() {

@@ -141,7 +141,8 @@ impl RowSample {
     }
 
     /// Begins a step for the smallest rough prefix, which is soonest done and least exact.
-    /// Checks come last. Returns the step, and true if it is that of a check.
+    /// Reliable samples come later, and checks last. Returns the step, and true if it is that of a
+    /// check.
     pub(super) fn begin_step(&self) -> Option<(Step, bool)> {
         let mut levels = self.0.lock();
         let samples = levels
@@ -149,7 +150,8 @@ impl RowSample {
             .iter_mut()
             .flat_map(|checked| checked.both().into_iter().zip([false, true]));
         let rough = samples.filter(|(sample, _)| sample.is_rough());
-        let (sample, is_check) = rough.min_by_key(|(sample, is_check)| (*is_check, sample.unit))?;
+        let (sample, is_check) = rough
+            .min_by_key(|(sample, is_check)| (*is_check, sample.is_reliable(), sample.unit))?;
         Some((sample.begin_step()?, is_check))
     }
 }
@@ -167,6 +169,7 @@ impl Levels {
         rows.iter_mut()
             .for_each(|(key, weight)| *weight = self.levels[0][key]);
         sample.add_rough(&keys, &rows);
+        sample.start_weighing();
         sample
     }
 

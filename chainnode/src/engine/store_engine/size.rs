@@ -97,10 +97,8 @@ fn read_step(snapshot: &impl Reads, step: &Step, read: &mut StepRows) -> Result<
     if let Some(keys) = &step.keys {
         for key in keys {
             let row = snapshot.get(Space::Rows, key)?;
-            read.sizes.push((
-                key.clone(),
-                row.map_or(0, |row| rows::data_bytes(key, &row)),
-            ));
+            read.sizes
+                .push((key.clone(), row.map_or(0, |row| step.size_of(key, &row))));
         }
         read.next = keys.last().map(|key| key_after(key));
         return Ok(());
@@ -127,13 +125,20 @@ fn read_step(snapshot: &impl Reads, step: &Step, read: &mut StepRows) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use bytes::BytesMut;
+    use catena_proto::ids::Seq;
     use catena_proto::quota::Policy;
 
     use super::*;
+    use crate::engine::row_sample::RowSample;
+    use crate::engine::store::Visit;
     use crate::engine::store_engine::transfer::tests::{
         Lsm, SHARD, new_engine, open, pack, range, rows_of, write,
     };
-    use crate::engine::{Engine, Progress};
+    use crate::engine::{Engine, Progress, StoredRow};
+    use crate::space::quota::sampling::{DURABLE_UNIT_BYTES, hash_of};
 
     fn limits(bytes: u64) -> [Limit; 1] {
         [Limit {
@@ -206,7 +211,7 @@ mod tests {
         write(&engine, 0..20_000, 4);
         let sampled = measure(&engine, limit).0.weights;
         for (no, (key, _)) in (0..).zip(rows_of(&engine, &KeyRange::all())) {
-            if sampled.contains_key(&crate::space::quota::sampling::hash_of(&key)) {
+            if sampled.contains_key(&hash_of(&key)) {
                 write(&engine, no..no + 1, 0);
             }
         }
@@ -244,12 +249,93 @@ mod tests {
         let sampled = measure(&engine, limit).0.weights;
         // Deleting only sampled keys hides 11% of the others.
         for (no, (key, _)) in (0..3600).zip(rows_of(&engine, &KeyRange::all())) {
-            if sampled.contains_key(&crate::space::quota::sampling::hash_of(&key)) {
+            if sampled.contains_key(&hash_of(&key)) {
                 write(&engine, no..no + 1, 0);
             }
         }
         let (reading, bytes) = measure(&engine, limit);
         assert!(bytes < reading.bytes + reading.bytes / 10, "{bytes}");
+    }
+
+    /// A state of equal rows that takes no memory, and counts those that walks read.
+    struct ManyRows {
+        count: u32,
+        row: Bytes,
+        walked: Cell<u32>,
+    }
+
+    impl ManyRows {
+        fn key(no: u32) -> [u8; 8] {
+            let [a, b, c, d] = no.to_be_bytes();
+            [b'k', b'e', b'y', b'-', a, b, c, d]
+        }
+
+        /// Returns the rows, and the sample with which a store that has them starts.
+        fn with_sample(count: u32, value_bytes: usize) -> (Self, RowSample) {
+            let (mut row, sample) = (BytesMut::new(), RowSample::default());
+            let stored = StoredRow {
+                value: vec![0; value_bytes].into(),
+                version: Seq::new(1),
+                expires: None,
+            };
+            rows::put_row(&mut row, &Self::key(0), &stored);
+            let bytes = row_bytes(&Self::key(0), row.len());
+            let keys = (0..count).map(Self::key);
+            let sampled = keys.filter(|key| hash_of(key) % DURABLE_UNIT_BYTES < bytes);
+            let weighted = sampled.map(|key| (Bytes::copy_from_slice(&key), DURABLE_UNIT_BYTES));
+            sample.extend(Span::ALL, weighted.collect());
+            let (row, walked) = (row.freeze(), Cell::new(0));
+            (Self { count, row, walked }, sample)
+        }
+    }
+
+    impl Reads for ManyRows {
+        fn get(&self, _: Space, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
+            Ok(Some(self.row.clone()))
+        }
+
+        fn walk(
+            &self,
+            _: Space,
+            span: Span<'_>,
+            _: bool,
+            visit: Visit<'_>,
+        ) -> Result<(), EngineError> {
+            for no in span.start[4..].try_into().map_or(0, u32::from_be_bytes)..self.count {
+                self.walked.update(|walked| walked + 1);
+                if visit(Bytes::copy_from_slice(&Self::key(no)), self.row.clone())?.is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_large_prefix_is_known_within_a_tenth_before_its_rows_are_read() {
+        // The second prefix has too few keys in the durable sample.
+        for (count, walked_percent) in [(4_000_000, 0..=0), (600_000, 50..=100)] {
+            let (state, sample) = ManyRows::with_sample(count, 100);
+            let bytes = u64::from(count) * 108;
+            sample.track(&limits(bytes), 0);
+            let reading = loop {
+                let (step, _) = sample.begin_step().expect("rows are rough");
+                let mut read = StepRows::default();
+                read_step(&state, &step, &mut read).expect("readable");
+                let reading = sample.with_prefix(b"key-", |checked| {
+                    checked.sample.finish_step(&read);
+                    checked.sample.reading(&KeyRange::all())
+                });
+                if let Some(reading) = reading.filter(|reading| !reading.is_rough) {
+                    break reading;
+                }
+            };
+            let walked = state.walked.get().div_ceil(count / 100);
+            assert!(walked_percent.contains(&walked), "{walked}% of {count}");
+            let estimate = reading.bytes;
+            assert!(estimate.abs_diff(bytes) < bytes / 10, "{estimate}, {bytes}");
+        }
     }
 
     #[test]

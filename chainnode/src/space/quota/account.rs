@@ -224,7 +224,7 @@ impl Account {
         let Measure {
             reading, reported, ..
         } = &self.measure;
-        if reported.is_rough {
+        if reported.is_rough || reading.has_unread_rows {
             return 0;
         }
         reading

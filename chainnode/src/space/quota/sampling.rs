@@ -91,8 +91,11 @@ pub struct Reading {
     pub(crate) bytes: u64,
     /// The sum of the squared sizes of the rows that count exactly.
     pub(crate) squares: u64,
-    /// True if some of the range is known only from the durable sample.
+    /// True if the size may be off by more than the documented error.
     pub(crate) is_rough: bool,
+    /// True if some of the range is known only from the durable sample, where a small row has the
+    /// weight of a large one.
+    pub(crate) has_unread_rows: bool,
     pub(crate) unit: Unit,
     pub(crate) hashing: Hashing,
     pub(crate) weights: Arc<Weights>,

@@ -26,6 +26,7 @@ fn grant(world: &mut World, limit: Limit, bytes: u64) {
         squares: 0,
         hashing: Hashing::Public,
         is_rough: false,
+        has_unread_rows: false,
         unit: Unit::for_size(limit.bytes),
         weights: Arc::default(),
     };

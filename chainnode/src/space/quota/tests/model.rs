@@ -329,6 +329,7 @@ impl Model {
         let reading = Reading {
             bytes: within.iter().map(|(_, weight)| weight).sum(),
             is_rough: false,
+            has_unread_rows: false,
             unit,
             hashing: Hashing::Public,
             squares: within.iter().map(|(_, weight)| unit.square(*weight)).sum(),
