@@ -13,6 +13,7 @@ mod export;
 mod get;
 mod import;
 mod object;
+pub(crate) mod rdb;
 pub(crate) mod room;
 mod scan;
 mod watch;

@@ -26,6 +26,7 @@ use self::connection::{Address, REPLIES_BYTES_MAX};
 use self::copy::Run;
 use self::servers::{Located, Servers};
 use self::source::{Dialer, Info, Source, SourceError};
+use super::data::rdb::RdbFile;
 use super::data::room::{EvictionArgs, Room};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, format_keys, printable, warn};
@@ -134,6 +135,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
 
 /// Returns the address, with the password from wherever it was given.
 fn parse_address(args: &Args, is_json: bool) -> Result<Address, Failure> {
+    let path = args.url.strip_prefix("file://").unwrap_or(&args.url);
+    if RdbFile::is_at(Path::new(path)) {
+        return Err(RdbFile::failure(NAME));
+    }
     let mut address = Address::parse(&args.url).map_err(|why| {
         let help =
             "write it as redis://HOST:6379/0, and pass a password with --redis-password-file";

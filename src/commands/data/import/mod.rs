@@ -24,6 +24,7 @@ use self::csv_records::Escaping;
 use self::rows::{Row, Rows, Summary};
 use super::claims::{Claim, Skipped};
 use super::collections::{Copied, Copier, Incomplete, Target};
+use super::rdb::RdbFile;
 use super::room::{EvictionArgs, Room};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, format_keys, note};
@@ -160,6 +161,9 @@ fn check(args: &Args, room: &mut Room) -> io::Result<(File, Summary)> {
 }
 
 fn unreadable(what: &str, why: &io::Error) -> Failure {
+    if why.get_ref().is_some_and(|cause| cause.is::<RdbFile>()) {
+        return RdbFile::failure(what);
+    }
     match why.kind() {
         io::ErrorKind::InvalidData => {
             Failure::new(Exit::Failed, "damaged", what, why.to_string(), FORMATS_HELP)

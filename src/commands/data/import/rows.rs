@@ -19,6 +19,7 @@ use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
 use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::collections::{Incomplete, Matcher, Role};
+use crate::commands::data::rdb::RdbFile;
 use crate::commands::data::room::Room;
 
 /// The number of bytes at the start of the input that are examined to detect the format and find
@@ -137,6 +138,13 @@ impl<R: Read> Rows<R> {
             .by_ref()
             .take(START_BYTES_MAX)
             .read_to_end(&mut start)?;
+        if RdbFile::begins_with(&start) {
+            return Err(io::Error::other(RdbFile));
+        }
+        if start.starts_with(b"*2\r\n$6\r\nSELECT\r\n") {
+            let why = "these are commands for Redis: send them with `redis-cli --pipe`";
+            return Err(invalid(why));
+        }
         let first = start.trim_ascii_start().first().copied();
         let mut summary = Summary::default();
         let format = match first {
