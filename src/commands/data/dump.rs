@@ -1,7 +1,8 @@
 //! The export file format: a header line, one JSON line per key as in `catena scan`, and a trailer.
 //!
 //! The trailer has a row count and a checksum, so that a truncated or modified file is detected.
-//! [`ExportWriter`] writes it last, and needs no cluster.
+//! [`ExportWriter`] writes it last, and needs no cluster. It also takes the bytes of Redis's commands,
+//! which have neither header nor trailer.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -24,11 +25,20 @@ const COPY_BYTES: usize = 64 << 10;
 /// The rows for stdout that need no temporary file. A restore keeps its rows before they exceed this.
 const SPOOL_BYTES_MAX: usize = 32 << 20;
 
-/// File name extensions that suggest another format than uncompressed JSON lines.
+/// File name extensions that suggest a format that no export has.
 const OTHER_EXTENSIONS: [&str; 15] = [
     "csv", "tsv", "xls", "xlsx", "parquet", "sql", "xml", "yaml", "yml", "rdb", "gz", "bz2", "xz",
     "zst", "zip",
 ];
+
+/// The contents of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Format {
+    /// JSON lines, for `catena import`
+    Json,
+    /// Redis's commands, for `redis-cli --pipe`
+    Redis,
+}
 
 /// The version of the format.
 pub(super) const FORMAT: u32 = 1;
@@ -151,12 +161,7 @@ impl Destination {
         cluster: ClusterId,
         is_partial: bool,
     ) -> Result<ExportWriter, Failure> {
-        let mut writer = ExportWriter {
-            to: self,
-            written: Progress::default(),
-            kept: Progress::default(),
-            printed_bytes: 0,
-        };
+        let mut writer = self.begin_as(Format::Json);
         writer.line(&Header {
             catena_export: FORMAT,
             cluster_id: cluster.to_string(),
@@ -164,6 +169,17 @@ impl Destination {
         })?;
         writer.kept = writer.written.clone();
         Ok(writer)
+    }
+
+    /// Starts an export without writing anything.
+    pub(super) fn begin_as(self, format: Format) -> ExportWriter {
+        ExportWriter {
+            to: self,
+            format,
+            written: Progress::default(),
+            kept: Progress::default(),
+            printed_bytes: 0,
+        }
     }
 
     const fn is_stdout(&self) -> bool {
@@ -233,6 +249,7 @@ pub(crate) struct Exported {
 #[derive(Debug)]
 pub(crate) struct ExportWriter {
     to: Destination,
+    format: Format,
     written: Progress,
     /// The end of the rows that can no longer be discarded.
     kept: Progress,
@@ -292,7 +309,13 @@ impl ExportWriter {
 
     /// Writes the trailer, which declares the export complete, and replaces the file durably.
     pub(crate) fn finish(mut self, output: &mut Output) -> Result<Exported, Failure> {
-        self.line(&self.written.checksum.trailer())?;
+        let contents = match self.format {
+            Format::Json => {
+                self.line(&self.written.checksum.trailer())?;
+                "JSON lines"
+            }
+            Format::Redis => "commands for Redis",
+        };
         self.keep(output)?;
         if let Some((replacement, file)) = self.to.replacement.take() {
             let flushed = self.to.file.flush();
@@ -301,7 +324,7 @@ impl ExportWriter {
         }
         if let Some(extension) = self.to.other_extension {
             let message = format!(
-                "{}: the file holds uncompressed JSON lines, although its name ends in .{extension}",
+                "{}: the file holds uncompressed {contents}, although its name ends in .{extension}",
                 self.to.what
             );
             warn(&message, output.is_json());
@@ -315,10 +338,20 @@ impl ExportWriter {
     /// Writes `value` as a JSON line, and returns the line without its newline.
     fn line(&mut self, value: &impl Serialize) -> Result<Vec<u8>, Failure> {
         let line = serde_json::to_vec(value).map_err(|why| self.to.failed(&why.into()))?;
-        let written = self.to.file.write_all(&line);
-        let written = written.and_then(|()| self.to.file.write_all(b"\n"));
+        let written = self.write_all(&line).and_then(|()| self.write_all(b"\n"));
         written.map_err(|why| self.to.failed(&why))?;
-        self.written.bytes += line.len() as u64 + 1;
         Ok(line)
+    }
+}
+
+impl Write for ExportWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.to.file.write(bytes)?;
+        self.written.bytes += count as u64;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.file.flush()
     }
 }

@@ -14,14 +14,14 @@ use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, Finished, finish};
 
 /// Makes a key of each type with `ARGV[2]` elements, each padded by `ARGV[3]` bytes.
-const FILL: &str = "local name, pad = ARGV[1], ('x'):rep(ARGV[3]) for i = 1, ARGV[2] + 0 do \
+pub(super) const FILL: &str = "local name, pad = ARGV[1], ('x'):rep(ARGV[3]) for i = 1, ARGV[2] + 0 do \
     redis.call('hset', 'hash' .. name, i, pad) redis.call('sadd', 'set' .. name, i .. pad) \
     redis.call('rpush', 'list' .. name, i .. pad) \
     redis.call('zadd', 'zset' .. name, i % 7 / 3, i .. pad) \
     redis.call('xadd', 'stream' .. name, i, 'f', pad, 'f', i) end";
 const READER: &str = "user reader on >pw ~* +@read +info";
 
-fn run_all(redis: &mut Connection, lines: &[&str]) {
+pub(super) fn run_all(redis: &mut Connection, lines: &[&str]) {
     for line in lines {
         let reply = redis.run(line);
         assert!(!reply.is_error(""), "{line}: {reply:?}");

@@ -3,6 +3,7 @@
 mod clients;
 mod differential;
 mod expected;
+mod export;
 mod import;
 mod import_collections;
 mod job_loss;

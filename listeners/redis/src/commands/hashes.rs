@@ -78,7 +78,7 @@ fn put(hash: &mut Collection<'_, '_>, name: Bytes, value: &[u8]) -> bool {
 }
 
 /// Returns fields and their values. If they are few, they are in the order in which they were added.
-fn in_order(mut elements: Vec<Element>) -> impl Iterator<Item = [Bytes; 2]> {
+pub(super) fn in_order(mut elements: Vec<Element>) -> impl Iterator<Item = [Bytes; 2]> {
     if elements.len() <= ORDERED_MAX {
         elements.sort_unstable_by_key(|element| sequence_of(&element.value));
     }

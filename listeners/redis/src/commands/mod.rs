@@ -17,6 +17,7 @@ mod members;
 pub(crate) mod messaging;
 pub(crate) mod numbers;
 mod put_back;
+pub(crate) mod recreate;
 mod sets;
 mod sort;
 mod sorted_sets;

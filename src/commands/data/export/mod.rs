@@ -1,6 +1,8 @@
 //! `catena export`: writes keys to a file or stdout, from one snapshot or from one for each shard.
 
 mod coverage;
+mod spool;
+mod writer;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,19 +10,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Cause, Client, Error, KeyRange, ScanRange, ScanRow};
-use catena_composite::{Seal, rows_of};
+use catena_composite::{DATABASE_ROWS, Seal, rows_of};
 use catena_etcd::DeletedValues;
 use catena_resp::seal_of;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
 use self::coverage::{Coverage, Incomplete, RESTARTS_MAX};
+use self::writer::{Totals, Writer};
 use super::collections::{self, Matcher, Role};
 use super::deletions::{NoDeletedRows, is_denied};
-use super::dump::{Destination, ExportWriter, Exported};
+use super::dump::{Destination, Format};
 use super::{Encoding, KeyRangeArgs, connect};
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, format_keys, note};
+use crate::cli::output::{Output, note};
 use crate::cli::{Global, arguments};
 
 const PER_SHARD_HELP: &str =
@@ -34,16 +37,23 @@ such as with more than 64 shards, the command fails unless you pass --per-shard.
 lines, as in `catena scan --output json`, with a header and a checksum. `catena import` loads it
 into any cluster. When writing to stdout, each snapshot is buffered in $TMPDIR until it is complete.
 
+With --format redis, the Redis keys of the range become commands for Redis 7 or Valkey, which
+replace each key in the database of the same number. The snapshot is saved in $TMPDIR first.
+
 Examples:
   catena export /srv/backup/users.jsonl --prefix user/
   catena export /srv/backup/all.jsonl
-  catena export - | gzip > all.jsonl.gz")]
+  catena export - | gzip > all.jsonl.gz
+  catena export db0.resp --format redis --prefix resp/0/")]
 pub(crate) struct Args {
     /// Output file, or `-` for stdout; an existing file is replaced once the export is complete
     #[arg(value_parser = arguments::path())]
     file: PathBuf,
     #[command(flatten)]
     range: KeyRangeArgs,
+    /// Contents of the output
+    #[arg(long, value_enum, default_value_t = Format::Json)]
+    format: Format,
     /// Take a snapshot of each shard in turn, which may divide a transaction; a node failure then
     /// repeats only one shard
     #[arg(long)]
@@ -58,8 +68,8 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct ResultLine {
     file: String,
-    rows: u64,
-    bytes: u64,
+    #[serde(flatten)]
+    totals: Totals,
     /// True if all rows are from one snapshot, and false if each shard had its own.
     consistent: bool,
     /// The same, under the name that imports and restores use.
@@ -68,29 +78,30 @@ struct ResultLine {
 
 /// Runs `catena export`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let range = args.range.range(args.encoding)?;
+    let mut range = args.range.range(args.encoding)?;
     let file = args.file.display().to_string();
     let what = format!("export {file}");
+    if args.format == Format::Redis {
+        range = redis_rows(range, &what)?;
+    }
     let destination = Destination::open(&args.file, &what)?;
     let client = connect(global).await?;
     let mut selection = Selection::of(&client, range, global.timeout, &what).await?;
-    let mut writer = destination.begin(client.cluster(), false)?;
     let bar = ProgressBar::new_spinner();
+    let mut writer = Writer::begin(destination, args.format, &client, &what, bar.clone())?;
     let copied = async {
         if args.snapshot || !args.per_shard {
-            let copy = copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output);
+            let copy = copy_consistent(&client, &mut selection, &mut writer, &what, output);
             return copy.await.map(|()| true);
         }
-        copy_shards(&client, &mut selection, &mut writer, &what, &bar, output).await?;
+        copy_shards(&client, &mut selection, &mut writer, &what, output).await?;
         while selection.select_deferred() {
-            copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output).await?;
+            copy_consistent(&client, &mut selection, &mut writer, &what, output).await?;
         }
         Ok(false)
     };
-    let copied = copied.await;
-    bar.finish_and_clear();
-    let consistent = copied?;
-    let Exported { rows, bytes } = writer.finish(output)?;
+    let consistent = copied.await.inspect_err(|_| bar.finish_and_clear())?;
+    let totals = writer.finish(output)?;
     if let Some(why) = selection.collections.keep().describe() {
         let help = "the export has all other keys; run it again, with a range that does not end \
                     among the rows of these collections. If that does not help, they are corrupt: \
@@ -99,29 +110,37 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     }
     if file == "-" {
         if !output.is_json() {
-            note(&format!("exported {}\n", format_keys(rows)));
+            note(&format!("exported {}\n", totals.text()));
         }
         return Ok(());
     }
     if output.is_json() {
         return output.json(&ResultLine {
             file,
-            rows,
-            bytes,
+            totals,
             consistent,
             complete: consistent,
         });
     }
-    output.line(format!("{file}: {}, {bytes} bytes", format_keys(rows)).as_bytes())
+    output.line(format!("{file}: {}, {} bytes", totals.text(), totals.bytes).as_bytes())
+}
+
+/// Returns the part of `range` that can have Redis keys.
+fn redis_rows(range: ScanRange, what: &str) -> Result<ScanRange, Failure> {
+    let (start, end) = (range.start, range.end);
+    let Some(rows) = DATABASE_ROWS.overlap(&KeyRange { start, end }) else {
+        let help = "key K of database 0 is the row resp/0/K: pass --prefix resp/0/, or no range";
+        return Err(Failure::usage(what, "the range has no Redis keys", help));
+    };
+    Ok(ScanRange::between(rows.start, rows.end))
 }
 
 /// Writes one snapshot of `selection`, and starts again if that is lost.
 async fn copy_consistent(
     client: &Client,
     selection: &mut Selection,
-    writer: &mut ExportWriter,
+    writer: &mut Writer<'_>,
     what: &str,
-    bar: &ProgressBar,
     output: &mut Output,
 ) -> Result<(), Failure> {
     writer.keep(output)?;
@@ -133,16 +152,15 @@ async fn copy_consistent(
             Ok(Some(rows)) => {
                 selection.confirm(client, &rows, what).await?;
                 for row in rows.iter().filter(|row| selection.admits(row)) {
-                    match writer.row(&row.key, &row.value, row.version.get(), row.ttl) {
-                        Err(full) if writer.is_stdout() => {
+                    match writer.row(row) {
+                        Err(full) if writer.is_buffered() => {
                             let help = format!("{}, or {PER_SHARD_HELP}", full.help);
                             return Err(Failure { help, ..full });
                         }
                         written => written?,
                     }
                 }
-                bar.set_message(format_keys(writer.rows()));
-                bar.tick();
+                writer.show_progress();
             }
             Err(Error::Failed(Cause::Interrupted(_))) if restarts < RESTARTS_MAX => {
                 writer.discard()?;
@@ -167,9 +185,8 @@ async fn copy_consistent(
 async fn copy_shards(
     client: &Client,
     selection: &mut Selection,
-    writer: &mut ExportWriter,
+    writer: &mut Writer<'_>,
     what: &str,
-    bar: &ProgressBar,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let mut coverage = Coverage::of(&selection.scanned);
@@ -195,11 +212,10 @@ async fn copy_shards(
                 selection.collections.keep();
             }
             if !selection.collections.defer(client, &row) && selection.admits(&row) {
-                writer.row(&row.key, &row.value, row.version.get(), row.ttl)?;
+                writer.row(&row)?;
             }
         }
-        bar.set_message(format_keys(writer.rows()));
-        bar.tick();
+        writer.show_progress();
     }
 }
 

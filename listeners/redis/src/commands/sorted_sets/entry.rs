@@ -10,9 +10,10 @@ use bytes::Bytes;
 
 use crate::collection::{Collection, Direction, Element, Removal, Section, Span, successor};
 use crate::commands::members::{MEMBERS, member_of, name_of};
+use crate::lua::number::format_double;
 use crate::reply::Reply;
 
-pub(super) const INDEX: Section = Section(1);
+pub(in crate::commands) const INDEX: Section = Section(1);
 
 /// The entries that a pop removes one by one. A larger one removes a range.
 const POPS_MAX: usize = 1024;
@@ -105,6 +106,12 @@ impl Entry {
         set.remove_known(MEMBERS, &name_of(&self.member));
         set.remove_known(INDEX, &self.index_name());
     }
+}
+
+/// Returns the arguments of `ZADD` for an element of the index.
+pub(in crate::commands) fn score_and_member(indexed: Element) -> Vec<Bytes> {
+    let Entry { member, score } = Entry::of_index(indexed);
+    vec![format_double(score).into(), member]
 }
 
 /// Removes a member from the index, after its other element has been removed.

@@ -9,7 +9,8 @@ mod tests;
 use bytes::Bytes;
 
 pub(super) use self::add::increments;
-use self::entry::{Entry, INDEX, remove_popped, sorted};
+use self::entry::{Entry, remove_popped, sorted};
+pub(super) use self::entry::{INDEX, score_and_member};
 pub(super) use self::entry::{by_rank, decode_score, is_indexed, remove_swept, unindex};
 use self::ranges::By;
 use self::ranges::{count, range_by, remove, zrange, zrangestore};

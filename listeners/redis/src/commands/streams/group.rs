@@ -199,11 +199,14 @@ impl Group {
         let elements = stream
             .collection
             .range(CONSUMERS, &span, Forward, 0, self.consumer_count);
-        let decode = |Element { name, value }| {
-            let name = name.slice_ref(name.strip_prefix(&self.serial)?);
-            Some((name, Consumer::decode(value)))
-        };
+        let decode =
+            |Element { name, value }| Some((self.consumer_in(&name)?, Consumer::decode(value)));
         elements.into_iter().filter_map(decode).collect()
+    }
+
+    /// Returns the consumer that an element's name stands for, if it belongs to this group.
+    pub(super) fn consumer_in(&self, name: &Bytes) -> Option<Bytes> {
+        Some(name.slice_ref(name.strip_prefix(&self.serial)?))
     }
 
     /// Returns a consumer as it is stored.

@@ -23,6 +23,7 @@ mod id;
 mod info;
 pub(crate) mod manage;
 mod reads;
+pub(super) mod recreate;
 mod runs;
 mod stream;
 #[cfg(test)]

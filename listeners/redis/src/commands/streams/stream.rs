@@ -43,14 +43,18 @@ pub(super) struct Entry {
     pub(super) fields: Option<Bytes>,
 }
 
+/// Returns each field and value of an entry.
+pub(super) fn words_of(mut fields: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let len = fields.try_get_u32().ok()? as usize;
+        (len <= fields.len()).then(|| fields.split_to(len))
+    })
+}
+
 impl Entry {
     pub(super) fn reply(self) -> Reply {
-        let fields = self.fields.map_or(Reply::NullArray, |mut rest| {
-            Reply::bulks(std::iter::from_fn(move || {
-                let len = rest.try_get_u32().ok()? as usize;
-                (len <= rest.len()).then(|| rest.split_to(len))
-            }))
-        });
+        let fields = self.fields.map(words_of);
+        let fields = fields.map_or(Reply::NullArray, Reply::bulks);
         Reply::Array(vec![self.id.reply(), fields])
     }
 
