@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use self::changes::Changes;
 use self::checkpoint::{Audit, Checkpoint};
-use self::pages::{Pages, check_index};
+use self::pages::{Pages, Stretches, check_index};
 use self::writer::{Writer, row_of};
 use crate::rows::Importing;
 
@@ -98,7 +98,10 @@ impl Import<'_> {
         self.source.check_members(&witnesses).await?;
         // A user who may not read the leases must learn that before the clients are cut off.
         let leases = leases::Leases::read(self.source).await?.by_id;
-        let (mut pages, mut size) = (Pages::new(self.source.keys.clone(), 0), Size::default());
+        let mut pages = Pages::new(self.source.keys.clone(), 0);
+        // The copy checks each key again, so these many small reads need not wait for a quorum.
+        pages.is_serializable = true;
+        let (mut size, mut stretches) = (Size::default(), Stretches::default());
         size.leases = (
             leases.len() as u64,
             leases.values().map(|times| times.granted).min(),
@@ -109,12 +112,14 @@ impl Import<'_> {
                 let (name, (contents, _)) = (self.target.rows.key(&kv.key), row_of(kv));
                 add_row(&name, name.len() + contents.len());
                 size.add(kv);
+                stretches.add(kv);
                 witnesses.add(kv);
             }
             check_index(size.index_bytes(), index_bytes_max)?;
             (self.report)(Progress::Measuring(size.keys));
         }
         self.source.check_members(&witnesses).await?;
+        self.source.measured.get_or_init(|| stretches);
         Ok(size)
     }
 

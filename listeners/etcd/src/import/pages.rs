@@ -3,6 +3,10 @@
 //! etcd has no limit on the bytes of a response, and counts all keys of a range whatever its limit
 //! is. Pages that all reach to the last key would thus take quadratic time. So each request names
 //! only the keys that share a prefix with its start, and the length of that prefix adapts.
+//!
+//! A page is thus short, unless the sizes of its values are known from a measurement or from the copy.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_proto::range::{KeyRange, key_after};
@@ -53,6 +57,37 @@ pub(super) const fn check_index(index_bytes: u64, index_bytes_max: u64) -> Resul
     Ok(())
 }
 
+/// The keys of one pass, divided into stretches of half a page.
+#[derive(Debug, Default)]
+pub(super) struct Stretches {
+    /// The number of keys in each stretch, by its last key.
+    lengths: BTreeMap<Bytes, usize>,
+    /// The keys and bytes after the last stretch.
+    open: (usize, usize),
+}
+
+impl Stretches {
+    /// Adds the next key.
+    pub(super) fn add(&mut self, kv: &KeyValue) {
+        let (keys, bytes) = (self.open.0 + 1, self.open.1 + kv.key.len() + kv.value.len());
+        self.open = (keys, bytes);
+        if keys == KNOWN_KEYS_MAX || bytes >= PAGE_BYTES / 2 {
+            // A copy, because the key would keep its page in memory.
+            self.lengths.insert(Bytes::copy_from_slice(&kv.key), keys);
+            self.open = (0, 0);
+        }
+    }
+
+    /// Returns a number of keys from `start` on that lie within two stretches, or else 0.
+    fn known_keys(&self, start: &Bytes) -> usize {
+        let mut lengths = self
+            .lengths
+            .range::<Bytes, _>(start..)
+            .map(|(_, keys)| *keys);
+        lengths.next().min(lengths.next()).unwrap_or(0)
+    }
+}
+
 /// Some keys in ascending order. They are all that the source has before `end`, since the last page.
 pub(super) struct Page {
     pub(super) kvs: Vec<KeyValue>,
@@ -71,6 +106,10 @@ pub(super) struct Pages {
     widening: usize,
     /// The number of keys that fills a page, if they are like those of the last.
     limit: usize,
+    /// True if a member may respond alone, and so with an older revision.
+    pub(super) is_serializable: bool,
+    /// True once a page of known keys has failed. Each further one could burden the source as much.
+    distrusts_sizes: bool,
 }
 
 impl Pages {
@@ -81,6 +120,8 @@ impl Pages {
             shared_bytes: 0,
             widening: 1,
             limit: 1,
+            is_serializable: false,
+            distrusts_sizes: false,
         }
     }
 
@@ -93,13 +134,22 @@ impl Pages {
         let Some(range) = self.range() else {
             return Ok(None);
         };
+        let measured = source.measured.get();
+        let measured = measured.map_or(0, |measured| measured.known_keys(&range.start));
+        let known_keys = if self.distrusts_sizes {
+            0
+        } else {
+            known_keys.max(measured)
+        };
+        let (revision, serializable) = (self.revision, self.is_serializable);
         let read = |limit: usize| {
             let (key, range_end) = key_and_end(range.clone());
             source.range(RangeRequest {
                 key,
                 range_end,
                 limit: limit as i64,
-                revision: self.revision,
+                revision,
+                serializable,
                 ..RangeRequest::default()
             })
         };
@@ -108,6 +158,7 @@ impl Pages {
             Err(ImportError::SourceFailed(_) | ImportError::SourceUnavailable(_))
                 if known_keys > self.limit =>
             {
+                self.distrusts_sizes = true;
                 read(1).await?
             }
             response => response?,
@@ -201,6 +252,31 @@ mod tests {
             // Pages that reach to the last key would count each 2,300 times.
             assert!(counted < 100 * keys.len(), "{}", counted / keys.len());
             assert!(requests < 2 * keys.len() / UNKNOWN_KEYS_MAX, "{requests}");
+        }
+    }
+
+    #[test]
+    fn a_measured_page_is_long_among_small_values_and_stops_before_large_ones() {
+        let (small, large) = (Bytes::from(vec![0; 100]), Bytes::from(vec![0; 300 << 10]));
+        let kvs = Vec::from_iter((0..9000).map(|no| {
+            KeyValue {
+                key: format!("{no:04}").into(),
+                value: if (5000..5100).contains(&no) {
+                    &large
+                } else {
+                    &small
+                }
+                .clone(),
+                ..KeyValue::default()
+            }
+        }));
+        let mut stretches = Stretches::default();
+        kvs.iter().for_each(|kv| stretches.add(kv));
+        for (at, first) in kvs.iter().enumerate() {
+            let page = &kvs[at..][..stretches.known_keys(&first.key)];
+            let bytes: usize = page.iter().map(|kv| kv.value.len()).sum();
+            assert!(bytes <= PAGE_BYTES + 2 * large.len(), "{at}");
+            assert!(at >= 3000 || page.len() == KNOWN_KEYS_MAX, "{at}");
         }
     }
 

@@ -16,6 +16,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use super::finish::Witnesses;
+use super::pages::Stretches;
 use super::{ImportError, Result};
 use crate::error::Error;
 use crate::limits::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
@@ -48,6 +49,8 @@ pub struct Source {
     revision: AtomicI64,
     /// The keys to copy.
     pub(super) keys: KeyRange,
+    /// Their sizes, once this run has measured them.
+    pub(super) measured: OnceLock<Stretches>,
     /// A key that the user may read, or at least the first of those to copy.
     probe: RangeRequest,
     /// The largest request that the listeners accept. Clients could not write a larger key again.
@@ -124,6 +127,7 @@ impl Source {
             cluster_id: OnceLock::new(),
             revision: AtomicI64::new(0),
             keys: KeyRange::prefix(Bytes::copy_from_slice(prefix)),
+            measured: OnceLock::new(),
             probe: RangeRequest {
                 key: key.to_vec().into(),
                 count_only: true,

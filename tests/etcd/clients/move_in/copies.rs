@@ -9,7 +9,7 @@ use crate::etcd::clients::{guide_block, isolated, retry_until};
 use crate::etcd::port::{Port, address, revision};
 use crate::etcd::requests::{delete, get, grant, put, put_leased, time_to_live, watch};
 use crate::harness::daemon::Daemon;
-use crate::harness::{finish, signal, tools};
+use crate::harness::{Cluster, finish, signal, tools};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -91,6 +91,25 @@ async fn keys_keep_their_revisions_and_leases() {
         ["put", "delete"]
     );
     assert_eq!([&report[2]["writes"], &report[2]["expired_keys"]], [2, 1]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn only_the_measurement_reads_short_pages() {
+    const KEYS: usize = 20_000;
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    Port::of(&cluster, 1).await;
+    etcd.port().fill_sized("key/", KEYS, 10, 0).await;
+    let [measuring, importing] = ["--dry-run", "--quiet-time 1ms"].map(|flags| {
+        let before = etcd.ranges();
+        assert_eq!(etcd.import(&cluster, flags).ended(0).json()["keys"], KEYS);
+        etcd.ranges() - before
+    });
+    // The import measures too, and then reads all keys twice more.
+    assert!(importing < 1.6 * measuring, "{measuring} {importing}");
 }
 
 #[tokio::test]

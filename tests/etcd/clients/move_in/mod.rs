@@ -77,10 +77,19 @@ impl RealEtcd {
 
     /// Returns the bytes that etcd has sent to its clients.
     fn sent_bytes(&self) -> f64 {
+        self.metric("etcd_network_client_grpc_sent_bytes_total ")
+    }
+
+    /// Returns the number of `Range` requests that etcd has had.
+    fn ranges(&self) -> f64 {
+        self.metric("grpc_server_started_total{grpc_method=\"Range\"")
+    }
+
+    fn metric(&self, start: &str) -> f64 {
         let metrics = http::get(&self.probes.to_string(), "/metrics").body;
-        let name = "etcd_network_client_grpc_sent_bytes_total ";
-        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
-        value.and_then(|text| text.parse().ok()).expect(name)
+        let line = metrics.lines().find(|line| line.starts_with(start));
+        let value = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
+        value.expect(start)
     }
 
     fn path(&self, name: &str) -> PathBuf {
