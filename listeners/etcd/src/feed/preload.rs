@@ -134,7 +134,7 @@ impl<'a> Preloader<'a> {
                 break;
             };
             for row in page {
-                preloader.set(&row.key, Some((row.value, row.version)));
+                preloader.add(&row.key, row.value, row.version);
             }
         }
         // These are read only now, because a page that was read earlier would undo that.
@@ -187,7 +187,14 @@ impl<'a> Preloader<'a> {
         };
         self.foreign.remove(name);
         self.loaded.index.remove(key);
-        let Some((contents, version)) = row else {
+        if let Some((contents, version)) = row {
+            self.add(name, contents, version);
+        }
+    }
+
+    /// Adds a row of which the index has nothing.
+    fn add(&mut self, name: &[u8], contents: Bytes, version: Seq) {
+        let Name::Key(key) = self.rows.parse(name) else {
             return;
         };
         if let Some((record, _)) = decode_current(contents, revision_of(version)) {

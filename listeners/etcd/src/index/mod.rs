@@ -5,6 +5,7 @@ mod history;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -169,17 +170,18 @@ impl Index {
 
     /// Adds the row of a current or replaced value, while the index is being loaded.
     pub(crate) fn insert(&mut self, key: &[u8], record: Record) -> Key {
-        let known = self.keys.get_key_value(key);
-        let key = known.map_or_else(|| Key::from(key), |(key, _)| Arc::clone(key));
         let lease = |history: &History| history.live().map(|record| record.lease);
-        let (before, is_new, after) = match self.keys.get_mut(&key) {
-            Some(history) => (lease(history), history.insert(record), lease(history)),
-            None => {
-                let history = History::new(record);
-                let after = lease(&history);
+        // A search of the tree is the largest part of a load, and costs far more than this copy.
+        let entry = self.keys.entry(Key::from(key));
+        let key = Arc::clone(entry.key());
+        let (before, is_new, after) = match entry {
+            Entry::Occupied(entry) => {
+                let history = entry.into_mut();
+                (lease(history), history.insert(record), lease(history))
+            }
+            Entry::Vacant(entry) => {
                 self.totals.key_bytes += key.len();
-                self.keys.insert(Arc::clone(&key), history);
-                (None, true, after)
+                (None, true, lease(entry.insert(History::new(record))))
             }
         };
         if is_new {
