@@ -1,10 +1,12 @@
-//! Direct I/O and preallocation. Callers have a fallback for file systems that lack either.
+//! Direct I/O, preallocation and prefetching. Callers work on file systems that lack them.
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::path::Path;
 
-use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, Mode, OFlags, fadvise, fallocate};
 use rustix::io::Errno;
 
 /// Opens an existing file for reads and writes that bypass the page cache (`O_DIRECT`).
@@ -26,5 +28,17 @@ pub fn preallocate(file: &File, len: u64) -> io::Result<bool> {
         Ok(()) => Ok(true),
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
         Err(why) => Err(why.into()),
+    }
+}
+
+/// Starts to read a range of a file into the page cache.
+///
+/// # Errors
+/// The file does not support it.
+pub fn prefetch(file: &File, range: Range<u64>) -> io::Result<()> {
+    match NonZeroU64::new(range.end.saturating_sub(range.start)) {
+        // No length would mean the rest of the file.
+        None => Ok(()),
+        len => Ok(fadvise(file, range.start, len, Advice::WillNeed)?),
     }
 }

@@ -1,19 +1,52 @@
 //! The in-memory index that locates each shard's records. It is sparse: one extent per region of a
 //! segment, not one entry per group.
+//!
+//! The frames of all shards are interleaved, so an extent may consist mostly of other shards'. It
+//! therefore lists the *stretches* that have its own. Otherwise, reading each of 64 shards would
+//! read the whole log 64 times.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use catena_proto::ids::{LogGeneration, Origin, Seq, ShardId};
 use catena_proto::record::ORIGIN_NONE;
 
-use crate::frame::{Kind, Position};
+use crate::frame::{ALIGN, Kind, Position};
 
 /// Maximum span of an extent. It bounds how far a read scans to find its first record.
 const EXTENT_BYTES_MAX: u32 = 1 << 20;
 
-/// A run of consecutive records of one shard within one segment.
+/// The shortest distance between two groups that a read skips. Scanning less is as cheap as another
+/// call, and each skip takes memory.
+const SKIP_BYTES_MIN: u32 = 8 << 10;
+
+/// A range of an extent that begins and ends with one of its groups: its distance from the start of
+/// the extent, and its length, both in units of [`ALIGN`]. They share four bytes, because a log may
+/// have millions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Stretch(u32);
+
+impl Stretch {
+    const UNIT: u32 = ALIGN as u32;
+    /// The bits that the largest distance leaves for the length.
+    const LEN_BITS: u32 = u32::BITS - (EXTENT_BYTES_MAX / Self::UNIT).ilog2();
+
+    /// Returns `None` if the range is too long. Little would be gained by a skip after it.
+    fn new(extent_from: u32, range: &Range<u32>) -> Option<Self> {
+        let distance = (range.start - extent_from) / Self::UNIT;
+        let len = (range.end - range.start).div_ceil(Self::UNIT);
+        (len < 1 << Self::LEN_BITS).then_some(Self(distance << Self::LEN_BITS | len))
+    }
+
+    const fn range(self, extent_from: u32) -> Range<u32> {
+        let start = extent_from + (self.0 >> Self::LEN_BITS) * Self::UNIT;
+        start..start + self.0 % (1 << Self::LEN_BITS) * Self::UNIT
+    }
+}
+
+/// A run of consecutive records of one shard within one segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) segment: u32,
     /// Offset of the first group's frame.
@@ -27,9 +60,32 @@ pub(crate) struct Extent {
     pub(crate) bytes: u64,
     /// True if a truncation or a hole ended the extent, so the next group starts a new one.
     sealed: bool,
+    /// The stretches before the last one.
+    earlier: Vec<Stretch>,
+    /// The offsets of the last stretch, which may still grow.
+    latest: Range<u32>,
 }
 
 impl Extent {
+    /// Returns the ranges of the segment that have all the extent's groups, in order.
+    pub(crate) fn stretches(&self) -> impl Iterator<Item = Range<u32>> {
+        let earlier = self.earlier.iter().map(|stretch| stretch.range(self.from));
+        earlier.chain([self.latest.clone()])
+    }
+
+    fn push(&mut self, frame: Range<u32>, last: Seq) {
+        if frame.start.saturating_sub(self.latest.end) >= SKIP_BYTES_MIN
+            && let Some(stretch) = Stretch::new(self.from, &self.latest)
+        {
+            self.earlier.push(stretch);
+            self.latest.start = frame.start;
+        }
+        self.latest.end = frame.end;
+        self.to = frame.start;
+        self.last = last;
+        self.bytes += u64::from(frame.end - frame.start);
+    }
+
     const fn first_at(&self) -> Position {
         Position {
             segment: self.segment,
@@ -157,25 +213,24 @@ impl ShardIndex {
         if self.spans.last().is_none_or(|(o, _)| *o != origin) {
             self.spans.push((origin, first));
         }
-        let grows = |e: &&mut Extent| {
-            !e.sealed && e.segment == at.segment && at.offset - e.from < EXTENT_BYTES_MAX
-        };
-        match self.extents.last_mut().filter(grows) {
-            Some(extent) => {
-                extent.to = at.offset;
-                extent.last = last;
-                extent.bytes += bytes as u64;
+        let frame = at.offset..at.offset + bytes as u32;
+        if let Some(e) = self.extents.last_mut() {
+            if !e.sealed && e.segment == at.segment && at.offset - e.from < EXTENT_BYTES_MAX {
+                return e.push(frame, last);
             }
-            None => self.extents.push(Extent {
-                segment: at.segment,
-                from: at.offset,
-                to: at.offset,
-                first,
-                last,
-                bytes: bytes as u64,
-                sealed: false,
-            }),
+            e.earlier.shrink_to_fit();
         }
+        self.extents.push(Extent {
+            segment: at.segment,
+            from: at.offset,
+            to: at.offset,
+            first,
+            last,
+            bytes: bytes as u64,
+            sealed: false,
+            earlier: Vec::new(),
+            latest: frame,
+        });
     }
 
     fn truncate(&mut self, after: Seq) {

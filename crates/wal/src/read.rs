@@ -1,5 +1,7 @@
 //! Reads of records, for followers and for recovery.
 
+use std::ops::Range;
+
 use catena_proto::ids::{Seq, ShardId};
 
 use crate::disk::{Disk, DiskError};
@@ -9,8 +11,11 @@ use crate::index::Extent;
 use crate::log::{Log, ReadError};
 use crate::segment::{self, Segment};
 
-/// Read-ahead size while skipping over the frames of other shards.
+/// Read-ahead size within a stretch.
 pub(crate) const WINDOW_BYTES: usize = 64 << 10;
+/// The number of stretches from which their whole extent is prefetched. Appends bypass the page
+/// cache and wait for a read, which must not wait for the disk once per stretch.
+const PREFETCH_STRETCHES_MIN: usize = 4;
 
 impl<D: Disk> Log<D> {
     /// Reads the records after `after` in order: groups totaling about `bytes_max` bytes, and at
@@ -86,14 +91,32 @@ impl Read {
         extent: &Extent,
     ) -> Result<bool, ReadError> {
         let mut window = Window::new(disk, segment);
-        let mut offset = extent.from;
-        while offset <= extent.to {
+        if extent.stretches().count() >= PREFETCH_STRETCHES_MIN {
+            disk.prefetch(&window.file, extent.from.into()..extent.to.into());
+        }
+        for stretch in extent.stretches() {
+            if self.stretch(&mut window, extent, stretch)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Reads one stretch of `extent`. Returns true once `bytes_max` is reached.
+    fn stretch<D: Disk>(
+        &mut self,
+        window: &mut Window<'_, D>,
+        extent: &Extent,
+        stretch: Range<u32>,
+    ) -> Result<bool, ReadError> {
+        let mut offset = stretch.start;
+        while offset < stretch.end {
             let at = Position {
-                segment: segment.number,
+                segment: extent.segment,
                 offset,
             };
             let raw = window
-                .bytes(offset, HEADER_BYTES)
+                .bytes(offset, HEADER_BYTES, stretch.end)
                 .map_err(|e| self.corruption_error(&e.to_string()))?;
             let header = Header::decode(self.log_id, at, raw)
                 .ok_or_else(|| self.corruption_error("invalid frame header"))?;
@@ -112,7 +135,7 @@ impl Read {
             }
             let payload = at.offset.saturating_add(HEADER_BYTES as u32);
             let records = window
-                .bytes(payload, header.payload_bytes as usize)
+                .bytes(payload, header.payload_bytes as usize, stretch.end)
                 .map_err(|e| self.corruption_error(&e.to_string()))?;
             if frame::payload_crc(self.log_id, at, records) != header.payload_crc {
                 return Err(self.corruption_error("frame checksum mismatch"));
@@ -162,8 +185,9 @@ impl<'a, D: Disk> Window<'a, D> {
         }
     }
 
-    /// Returns a range of the segment, refilling the buffer if it does not cover the range.
-    fn bytes(&mut self, offset: u32, len: usize) -> Result<&[u8], DiskError> {
+    /// Returns a range of the segment, refilling the buffer if it does not cover the range. It reads
+    /// ahead no further than `end`.
+    fn bytes(&mut self, offset: u32, len: usize, end: u32) -> Result<&[u8], DiskError> {
         let inside = offset
             .checked_sub(self.from)
             .map(|skip| skip as usize)
@@ -171,7 +195,7 @@ impl<'a, D: Disk> Window<'a, D> {
         if let Some(skip) = inside {
             return Ok(&self.buffer[skip..skip + len]);
         }
-        let left = self.segment.bytes.saturating_sub(offset) as usize;
+        let left = self.segment.bytes.min(end).saturating_sub(offset) as usize;
         // A range past the end of the segment makes the disk return an error.
         self.buffer.resize(WINDOW_BYTES.min(left).max(len), 0);
         self.from = offset;

@@ -54,6 +54,9 @@ pub trait Disk {
     /// [`DiskError::Failed`], including for a read past the end of the file.
     fn read_at(&self, file: &str, at: u64, buf: &mut [u8]) -> Result<(), DiskError>;
 
+    /// Hints that parts of a range of a file will be read soon.
+    fn prefetch(&self, _file: &str, _range: std::ops::Range<u64>) {}
+
     /// Overwrites bytes within a file. They are not durable until [`Disk::sync`].
     ///
     /// # Errors

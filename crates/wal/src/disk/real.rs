@@ -229,6 +229,11 @@ impl Disk for RealDisk {
         self.with("read", file, |f| f.read_exact_at(buf, at))
     }
 
+    fn prefetch(&self, file: &str, range: std::ops::Range<u64>) {
+        // The reads that follow report any failure.
+        drop(self.with_handle(file, |f| catena_platform::file::prefetch(f, range)));
+    }
+
     fn write_at(&mut self, file: &str, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.appender = None;
         self.with("write", file, |f| f.write_all_at(bytes, at))

@@ -75,6 +75,8 @@ pub struct SimDisk {
     pub writes: u64,
     /// Number of successful file syncs, for tests.
     pub syncs: u64,
+    /// Number of bytes that reads have requested, for tests.
+    pub bytes_read: Cell<u64>,
 }
 
 impl SimDisk {
@@ -255,6 +257,7 @@ impl Disk for SimDisk {
         if self.take_fault(Fault::Read) {
             return Err(failed("read", file, EIO));
         }
+        self.bytes_read.update(|bytes| bytes + buf.len() as u64);
         let found = self.file("read", file)?;
         let from = at as usize;
         let bytes = found.cached.get(from..from.saturating_add(buf.len()));

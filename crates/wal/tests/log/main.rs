@@ -9,4 +9,5 @@ mod disks;
 mod fixtures;
 mod full;
 mod properties;
+mod reading;
 mod trimming;
