@@ -304,6 +304,16 @@ impl MasterState {
         }
     }
 
+    /// Gives the child of a split the order that an operator has requested for its parent.
+    pub(super) fn inherit_order(&mut self, parent: ShardId, child: ShardId) {
+        if let Some(ledger) = &mut self.ledger
+            && let Some(order) = ledger.shards.get(&parent).map(|it| it.chosen_order.clone())
+            && !order.is_empty()
+        {
+            entry(&mut ledger.shards, child).chosen_order = order;
+        }
+    }
+
     /// Returns true if the chain is in the order that an operator has last requested for it.
     pub(crate) fn has_chosen_order(&self, chain: &ChainConfig) -> bool {
         let entry = self

@@ -186,6 +186,7 @@ impl MasterState {
         ));
         self.log(&annotated, "split", &format!("shard {shard}"));
         self.record_fact(command, Fact::Split);
+        self.inherit_order(shard, split.child);
         Ok(Applied::Changed(delta))
     }
 
