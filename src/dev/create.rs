@@ -171,8 +171,7 @@ async fn write_initial_config(
             )
         })?;
     }
-    let mut config = bootstrap::initial_config(plan).map_err(|why| invalid_plan(&why))?;
-    bootstrap::unify_orders(&mut config);
+    let mut config = bootstrap::grouped_config(plan).map_err(|why| invalid_plan(&why))?;
     // All processes run this build, and there is no master to raise the level later.
     config.level = Level::NEWEST;
     store::write(layout, &config, signer).await?;

@@ -57,7 +57,7 @@ const DIRECTORIES: [&str; 15] = [
 /// proposed only at a later level and has a line at that constant of `Level`.
 const ADDED_LATER: &[&str] = &[
     "Change::CreateGrowing",
-    "Change::CreateInOneOrder",
+    "Change::CreateGrouped",
     "Change::SetReplicas",
 ];
 

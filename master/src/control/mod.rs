@@ -48,6 +48,7 @@ pub use self::membership::registrations;
 pub(crate) use self::merge::Pair;
 pub(crate) use self::observe::node_state::NodeState;
 pub use self::observe::probes::ProbeOutcome;
+pub(crate) use self::observe::scaling::size::shard_bytes_max;
 pub(crate) use self::observe::window::{Window, WindowStats};
 pub use self::observe::{
     DiscrepancyAges, HeldConfigs, Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription,

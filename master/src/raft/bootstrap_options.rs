@@ -37,7 +37,9 @@ impl BootstrapOptions {
         settings: &Settings,
     ) -> Self {
         let options = Self::restore(masters)
-            .with("the start mode", "--bootstrap")
+            // A master of 0.6 could not read the command that creates the cluster, so it must
+            // disagree. It compares only the options that it has itself.
+            .with("the start mode", "--bootstrap (0.7)")
             .with("`shards`", split_keys.len() + 1)
             .with("`split_keys`", describe(split_keys))
             .with("`replicas`", replicas)
@@ -164,7 +166,12 @@ mod tests {
             (
                 create(&[], 0),
                 restore(3),
-                ": the start mode is --bootstrap on master 2 but --restore on master 3;",
+                ": the start mode is --bootstrap (0.7) on master 2 but --restore on master 3;",
+            ),
+            (
+                create(&[], 0),
+                create(&[], 0).with("the start mode", "--bootstrap"),
+                ": the start mode is --bootstrap (0.7) on master 2 but --bootstrap on master 3;",
             ),
             (
                 create(&[], 0),

@@ -29,8 +29,8 @@ pub(super) fn creation(cluster: ClusterId, plan: &Bootstrap, level: Level) -> Ch
             min_copies,
         };
     }
-    if !plan.split_keys.is_empty() && level >= Level::RELEASE_0_7 {
-        creation = Change::CreateInOneOrder(Box::new(creation));
+    if level >= Level::RELEASE_0_7 {
+        creation = Change::CreateGrouped(Box::new(creation));
     }
     creation
 }
@@ -41,28 +41,78 @@ mod tests {
     use catena_proto::ids::{DiskId, NodeId};
 
     use super::*;
-    use crate::control::registrations;
+    use crate::control::{raise_to, registrations};
     use crate::node_model::NodeModel;
     use crate::runtime::clock;
-    use crate::state::{Applied, Command, Controller, MasterState};
+    use crate::state::ledger::legacy::creation_cause;
+    use crate::state::{
+        Applied, Command, Controller, MasterState, SHARD_BYTES_AUTO, ScalingChange,
+    };
 
     const CLUSTER: ClusterId = ClusterId::new(7);
 
-    fn create(state: &mut MasterState, scaling: bool) -> Applied {
-        let plan = Bootstrap {
+    fn plan(scaling: bool) -> Bootstrap {
+        Bootstrap {
             split_keys: vec!["m".into()],
             replicas: 3,
             is_growing: false,
             nodes: 3,
             settings: Settings::default(),
             scaling,
-        };
+        }
+    }
+
+    fn apply(state: &mut MasterState, change: Change) -> Applied {
         state.apply(&Command {
             at: clock::wall(),
             by: Controller::System,
-            cause: "a test".to_owned(),
-            change: creation(CLUSTER, &plan, Level::NEWEST),
+            cause: creation_cause(&change).to_owned(),
+            change,
         })
+    }
+
+    fn create(state: &mut MasterState, scaling: bool) -> Applied {
+        apply(state, creation(CLUSTER, &plan(scaling), Level::NEWEST))
+    }
+
+    fn raise(state: &mut MasterState) {
+        let raise = raise_to(state, Level::NEWEST, String::new(), clock::wall());
+        state.apply(&raise);
+    }
+
+    #[test]
+    fn a_cluster_that_grows_gets_automatic_merges_too() {
+        let (mut state, mut plan) = (MasterState::new(), plan(true));
+        (plan.replicas, plan.is_growing) = (1, true);
+        apply(&mut state, creation(CLUSTER, &plan, Level::NEWEST));
+        raise(&mut state);
+        assert!(state.scaling().merges);
+    }
+
+    #[test]
+    fn a_new_cluster_has_an_automatic_shard_size_and_an_older_one_can_get_it_at_level_7() {
+        let size = |state: &MasterState| state.scaling().shard_bytes_max;
+        for scaling in [false, true] {
+            let mut state = MasterState::new();
+            create(&mut state, scaling);
+            raise(&mut state);
+            let published = state.config().and_then(|it| it.split_policy.as_ref());
+            assert_eq!(size(&state), SHARD_BYTES_AUTO);
+            assert_eq!(published.map(|it| it.shard_bytes_max), Some(size(&state)));
+        }
+        let mut older = MasterState::new();
+        apply(&mut older, creation(CLUSTER, &plan(true), Level::OLDEST));
+        let automatic = Change::SetScaling(ScalingChange {
+            shard_bytes_max: Some(SHARD_BYTES_AUTO),
+            ..ScalingChange::default()
+        });
+        let refused = apply(&mut older, automatic.clone());
+        assert!(matches!(refused, Applied::Refused(_)), "{refused:?}");
+        raise(&mut older);
+        assert_eq!(create(&mut older, true), Applied::Kept);
+        assert_eq!(size(&older), 4 << 30);
+        apply(&mut older, automatic);
+        assert_eq!(size(&older), SHARD_BYTES_AUTO);
     }
 
     #[test]

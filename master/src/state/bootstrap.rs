@@ -98,11 +98,47 @@ pub fn even_split_keys(shards: usize) -> Result<Vec<Bytes>, BootstrapError> {
 ///
 /// Nodes form a ring that alternates between zones. Chain `i` starts at node `i` of the ring and
 /// takes the following nodes. A node whose zone is already in the chain is skipped while other
-/// nodes remain. Old logs are replayed with this layout, so [`unify_orders`] is a separate step.
+/// nodes remain. Old logs are replayed with this layout, and new clusters get [`grouped_config`].
 ///
 /// # Errors
 /// [`BootstrapError`] names the invalid part of the plan.
 pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
+    config_with_stride(plan, 1)
+}
+
+/// Returns an [`initial_config`] whose chains have few sets of members, and one order for each set,
+/// so that they share their frames and fsyncs.
+///
+/// # Errors
+/// [`BootstrapError`] names the invalid part of the plan.
+pub fn grouped_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
+    let stride = widest_stride(&ring(&plan.nodes), plan.replicas);
+    let mut config = config_with_stride(plan, stride)?;
+    let mut orders = BTreeMap::new();
+    for mut chain in Vec::from_iter(config.chains.values().cloned()) {
+        let set = BTreeSet::from_iter(chain.members.iter().map(|member| member.node));
+        chain.members = orders.entry(set).or_insert(chain.members).clone();
+        config.chains.insert(chain.shard, chain);
+    }
+    Ok(config)
+}
+
+/// Returns the largest distance on the ring between the heads of consecutive chains at which all
+/// nodes are in equally many chains, or else 1. Six nodes thus form two sets of three instead of six.
+fn widest_stride(ring: &[&NodeInfo], replicas: usize) -> usize {
+    let is_even = |stride: &usize| {
+        let mut counts: BTreeMap<_, usize> = ring.iter().map(|info| (info.node, 0)).collect();
+        let heads = (0..ring.len()).step_by(*stride);
+        for info in heads.flat_map(|at| spread_over_zones(ring, at, replicas)) {
+            *counts.entry(info.node).or_default() += 1;
+        }
+        ring.len().is_multiple_of(*stride) && counts.values().min() == counts.values().max()
+    };
+    (2..=replicas.min(ring.len())).rfind(is_even).unwrap_or(1)
+}
+
+/// Returns the initial config in which chain `i` starts at node `i * stride` of the ring.
+fn config_with_stride(plan: Plan, stride: usize) -> Result<ClusterConfig, BootstrapError> {
     let most = plan.nodes.len().min(limits::CHAIN_MEMBERS_MAX);
     if plan.replicas == 0 || plan.replicas > most {
         return Err(BootstrapError::Replicas {
@@ -122,7 +158,7 @@ pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
     let mut shard = ShardId::ZERO;
     for (at, range) in ranges(&plan.split_keys)?.into_iter().enumerate() {
         shard = shard.next();
-        let members = spread_over_zones(&ring, at, plan.replicas)
+        let members = spread_over_zones(&ring, at * stride, plan.replicas)
             .into_iter()
             .map(|info| Member {
                 node: info.node,
@@ -148,17 +184,6 @@ pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
     }
     config.check()?;
     Ok(config)
-}
-
-/// Gives each chain of an initial config the order of the first chain with the same members, so
-/// that they share their frames and fsyncs.
-pub fn unify_orders(config: &mut ClusterConfig) {
-    let mut orders = BTreeMap::new();
-    for mut chain in Vec::from_iter(config.chains.values().cloned()) {
-        let set = BTreeSet::from_iter(chain.members.iter().map(|member| member.node));
-        chain.members = orders.entry(set).or_insert(chain.members).clone();
-        config.chains.insert(chain.shard, chain);
-    }
 }
 
 /// Orders the nodes so that neighbors are in different zones where possible: the first node of each
@@ -292,12 +317,25 @@ mod tests {
     }
 
     #[test]
-    fn only_chains_with_the_same_members_get_the_same_head() {
-        for (nodes, wanted) in [(3, [1; 6]), (4, [1, 2, 3, 4, 1, 2])] {
-            let mut config = initial_config(plan(nodes, 6, 3)).expect("a valid plan");
-            unify_orders(&mut config);
-            let heads = config.chains.values().map(|c| c.members[0].node.get());
-            assert_eq!(Vec::from_iter(heads), wanted);
+    fn grouped_chains_have_few_sets_with_one_order_each_and_leave_no_node_out() {
+        for (zones, replicas, wanted) in [
+            ("---", 3, "123"),
+            ("----", 3, "123 234 341 412"),
+            ("----", 2, "12 34"),
+            ("------", 3, "123 456"),
+            ("------", 4, "1234 3456 5612"),
+            ("aabbcc", 3, "135 246"),
+            // Two sets would have only two of the nodes in zone a.
+            ("aaaabc", 3, "156 356 456 562"),
+        ] {
+            let mut plan = plan(zones.len() as u64, 12, replicas);
+            for (info, zone) in plan.nodes.iter_mut().zip(zones.chars()) {
+                info.zone = zone.to_string().replace('-', "");
+            }
+            let config = grouped_config(plan).expect("a valid plan");
+            let order = |c: &ChainConfig| c.members.iter().map(|m| m.node.to_string()).collect();
+            let orders: BTreeSet<String> = config.chains.values().map(order).collect();
+            assert_eq!(Vec::from_iter(orders).join(" "), wanted, "{zones}");
         }
     }
 

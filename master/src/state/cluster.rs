@@ -13,7 +13,9 @@ use catena_proto::limits;
 
 use super::command::{Applied, Change, Command, Refused};
 use super::ledger::Fact;
-use super::{CONTROLLERS, CreationPlan, MasterState, SCALING, ScalingChange, ShardRecord};
+use super::{
+    CONTROLLERS, CreationPlan, MasterState, SCALING, SHARD_BYTES_AUTO, ScalingChange, ShardRecord,
+};
 use crate::state::bootstrap;
 
 impl MasterState {
@@ -126,8 +128,8 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
-    /// Creates a cluster whose first chains get one order for each set of members.
-    pub(super) fn create_in_one_order(
+    /// Creates a cluster with grouped chains and an automatic largest size of a shard.
+    pub(super) fn create_grouped(
         &mut self,
         command: &Command,
         creation: &Change,
@@ -141,13 +143,18 @@ impl MasterState {
         ) {
             return Err(Refused::Invalid("it creates no cluster".to_owned()));
         }
+        // The size comes first, because the creation may publish the policy.
+        let held = std::mem::replace(&mut self.scaling.shard_bytes_max, SHARD_BYTES_AUTO);
         let applied = self.change(&Command {
             change: creation.clone(),
             ..command.clone()
-        })?;
-        // A repeated creation must leave the existing cluster as it is.
-        self.plan.has_one_order |= matches!(applied, Applied::Changed(_));
-        Ok(applied)
+        });
+        match applied {
+            Ok(Applied::Changed(_)) => self.plan.is_grouped = true,
+            // A repeated creation must leave the existing cluster as it is.
+            _ => self.scaling.shard_bytes_max = held,
+        }
+        applied
     }
 
     pub(super) fn register_node(
@@ -219,7 +226,7 @@ impl MasterState {
         if !chains.is_empty() {
             // The split keys are no longer needed, and every later snapshot would contain them.
             self.plan.split_keys = Vec::new();
-            self.plan.has_one_order = false;
+            self.plan.is_grouped = false;
             // One event for all chains: one per shard would push everything else out of the log.
             let annotated = command.with_cause(&format!(
                 "nodes registered: {}, as many as were waited for; chains made: {}",
@@ -248,17 +255,19 @@ impl MasterState {
         if nodes.len() < self.nodes_awaited() {
             return Ok(Vec::new());
         }
-        let first = bootstrap::initial_config(bootstrap::Plan {
+        let plan = bootstrap::Plan {
             cluster: config.cluster,
             nodes: nodes.values().cloned().collect(),
             split_keys: self.plan.split_keys.clone(),
             replicas: self.plan.replicas,
             settings: config.settings.clone(),
-        });
-        let mut first = first.map_err(|error| Refused::Invalid(error.to_string()))?;
-        if self.plan.has_one_order {
-            bootstrap::unify_orders(&mut first);
-        }
+        };
+        let first = if self.plan.is_grouped {
+            bootstrap::grouped_config(plan)
+        } else {
+            bootstrap::initial_config(plan)
+        };
+        let first = first.map_err(|error| Refused::Invalid(error.to_string()))?;
         Ok(first.chains.values().cloned().collect())
     }
 

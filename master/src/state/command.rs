@@ -450,9 +450,10 @@ pub enum Change {
     /// whose number rises once there are enough nodes. It is proposed only if no master is known to
     /// lack level 7.
     CreateGrowing(Box<Change>),
-    /// Applies any other change that creates a cluster. Its first chains get one order for each set
-    /// of members. It is proposed only if no master is known to lack level 7.
-    CreateInOneOrder(Box<Change>),
+    /// Applies any other change that creates a cluster. Its first chains are grouped into few sets
+    /// of members with one order each, and the largest size of its shards is automatic. Only
+    /// masters that support level 7 create a cluster together.
+    CreateGrouped(Box<Change>),
 }
 
 /// One reconfiguration of a chain (M1).

@@ -288,7 +288,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::AdoptMerges(_)
         | Change::CreateWithFloor { .. }
         | Change::CreateGrowing(_)
-        | Change::CreateInOneOrder(_)
+        | Change::CreateGrouped(_)
         | Change::SetReplicas { .. }
         | Change::SetMinCopies { .. }
         | Change::AdoptFloors(_)

@@ -65,7 +65,7 @@ pub(crate) use self::shards::merge::first_key;
 pub use self::shards::placement::{DesiredNodeState, next_to_rejoin};
 pub use self::shards::reconfigure::{StepContext, next_chain_config};
 pub use self::shards::replicas::ReplicasState;
-pub use self::shards::scaling::{SCALING, ScalingChange, ScalingPolicy};
+pub use self::shards::scaling::{SCALING, SHARD_BYTES_AUTO, ScalingChange, ScalingPolicy};
 pub use self::shards::split::PendingSplit;
 pub(crate) use self::shards::voluntary::TooFewCopies;
 pub use self::shards::{chains, keep_together, placement, reconfigure};
@@ -147,9 +147,9 @@ struct CreationPlan {
     /// The change of `replicas` that is still to come, or under way.
     #[serde(default, skip_serializing_if = "ReplicasState::is_settled")]
     replicas_state: ReplicasState,
-    /// True until the chains are created, if those with the same members get one order.
+    /// True until the chains are created, if they are grouped into few sets with one order each.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    has_one_order: bool,
+    is_grouped: bool,
 }
 
 impl MasterState {
@@ -251,7 +251,7 @@ impl MasterState {
                 min_copies,
             } => self.create_with_floor(command, creation, *min_copies),
             Change::CreateGrowing(creation) => self.create_growing(command, creation),
-            Change::CreateInOneOrder(creation) => self.create_in_one_order(command, creation),
+            Change::CreateGrouped(creation) => self.create_grouped(command, creation),
             _ if self.config.is_none() => Err(Refused::Invalid(
                 "there is no cluster yet: start a master with `--bootstrap`".into(),
             )),

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use catena_master::state::SHARD_BYTES_AUTO;
 use catena_proto::wire;
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
@@ -51,8 +52,9 @@ Examples:
 /// Arguments of `enable` and `set`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ThresholdArgs {
-    /// Size above which a shard is too large [initially: 4GiB]
-    #[arg(long, value_name = "SIZE", value_parser = catena_input::quantity::size)]
+    /// Size above which a shard is too large, or `auto`: an eighth of a node's data, from 4GiB to 32GiB
+    /// [initially: auto]
+    #[arg(long, value_name = "SIZE", value_parser = shard_size)]
     shard_size_max: Option<u64>,
     /// Reads and writes per second from which a shard can be hot, or `auto`: from 300, but only while a
     /// member is near its capacity [initially: auto]
@@ -66,6 +68,17 @@ pub(crate) struct ThresholdArgs {
     merges: Option<Switch>,
     #[command(flatten)]
     change: ChangeArgs,
+}
+
+/// Parses the value of `--shard-size-max`.
+fn shard_size(text: &str) -> Result<u64, String> {
+    if text == "auto" {
+        return Ok(SHARD_BYTES_AUTO);
+    }
+    match catena_input::quantity::size(text)? {
+        SHARD_BYTES_AUTO => Err("give a size above zero, or `auto`".to_owned()),
+        bytes => Ok(bytes),
+    }
 }
 
 /// The value of `--merges`.
@@ -111,6 +124,7 @@ pub(crate) struct ChangeArgs {
 struct PolicyLine {
     enabled: bool,
     paused: bool,
+    /// The size above which a shard is too large; 0 if it is automatic.
     shard_bytes_max: u64,
     hot_requests_per_s: u64,
     hot_excess_percent: u64,
@@ -192,13 +206,15 @@ impl PolicyLine {
             (true, false) => "on, once splitting is on",
             (true, true) => "on",
         };
+        let size = match self.shard_bytes_max {
+            SHARD_BYTES_AUTO => "an automatic size, which `catena why scaling` shows".to_owned(),
+            bytes => format_bytes(bytes),
+        };
         let text = format!(
-            "automatic splitting {verb} {state}\n  too large: above {}\n  hot: from {} requests/s, \
+            "automatic splitting {verb} {state}\n  too large: above {size}\n  hot: from {} requests/s, \
              on a node {near_capacity}{} % above the average load\n  \
              merges of small and idle shards: {merges}",
-            format_bytes(self.shard_bytes_max),
-            self.hot_requests_per_s,
-            self.hot_excess_percent
+            self.hot_requests_per_s, self.hot_excess_percent
         );
         output.line(text.as_bytes())
     }

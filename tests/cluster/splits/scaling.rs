@@ -105,7 +105,7 @@ fn a_split_avoids_the_keys_of_recent_batches_and_shows_their_share() {
 }
 
 #[test]
-fn a_rate_that_an_operator_has_set_replaces_the_capacity_until_it_is_auto_again() {
+fn a_rate_or_size_that_an_operator_has_set_holds_until_it_is_auto_again() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
     cluster.wait_healthy();
     let by_capacity =
@@ -113,6 +113,11 @@ fn a_rate_that_an_operator_has_set_replaces_the_capacity_until_it_is_auto_again(
     assert_eq!(["20000", "auto"].map(by_capacity), [false, true]);
     wait_until("the level lets 300 be a choice too", || !by_capacity("300"));
     assert!(by_capacity("auto"));
+    assert_eq!(cluster.json(&["scaling", "status"])["shard_bytes_max"], 0);
+    let size = |size| cluster.run(&["scaling", "set", "--shard-size-max", size]);
+    assert!(size("4GiB").ended(0).text().contains("above 4.0 GiB"));
+    assert!(size("auto").ended(0).text().contains("an automatic size"));
+    size("0").ended(2);
     cluster
         .run(&["scaling", "set", "--hot-requests", "many"])
         .ended(2);

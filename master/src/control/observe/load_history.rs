@@ -264,6 +264,14 @@ impl LoadHistory {
         &self.weights
     }
 
+    /// Returns the mean size of the shards whose size is known, in bytes.
+    pub(crate) fn mean_bytes(&self) -> f64 {
+        let is_known = |it: &&ShardHistory| it.readings > 0 || it.weight.bytes > 0.0;
+        let known = self.shards.values().filter(is_known);
+        let bytes: f64 = known.clone().map(|it| it.weight.bytes).sum();
+        bytes / known.count().max(1) as f64
+    }
+
     /// Takes a reading of every shard if one is due, and follows splits at once.
     pub(super) fn record(
         &mut self,

@@ -19,6 +19,7 @@ use super::cut::{self, Obstacle};
 use crate::control::balance::{Balance, MARGIN, member_nodes, member_work};
 use crate::control::discrepancy::{Measure, SplitReason};
 use crate::control::limits::NEAR_CAPACITY_PERCENT;
+use crate::control::observe::scaling::size::shard_bytes_max;
 use crate::control::observe::{Observed, ShardHistory, Weight};
 use crate::control::placement::load::LoadModel;
 use crate::control::placement::search::{Search, best_by};
@@ -73,7 +74,7 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
     let Some(config) = desired.config() else {
         return Vec::new();
     };
-    let (bytes_max, loads) = (desired.scaling().shard_bytes_max, observed.load_history());
+    let (bytes_max, loads) = (shard_bytes_max(desired, observed), observed.load_history());
     let weights = loads.weights().iter();
     let large = weights.filter(|(_, weight)| weight.bytes as u64 > bytes_max);
     let found = large.filter_map(|(shard, weight)| {

@@ -6,6 +6,7 @@ use catena_proto::ids::ShardId;
 use super::{Explanation, with_age};
 use crate::control::discrepancy::{Discrepancy, Size};
 use crate::control::observe::scaling::quiet;
+use crate::control::observe::scaling::size::shard_bytes_max;
 use crate::control::round::Round;
 use crate::control::scaling::{
     budget, delay, merge, needs_relief, scaling_findings, spanning_percent,
@@ -27,7 +28,7 @@ pub(super) fn explain(round: &Round<'_>) -> Explanation {
             "automatic splitting is {}; a shard is too large above {}, and hot from {} requests/s \
              on a node {near_capacity}{} % above the average load",
             if policy.enabled { "on" } else { "off" },
-            Size(policy.shard_bytes_max),
+            Size(shard_bytes_max(round.desired, round.observed)),
             policy.hot_requests_per_s,
             policy.hot_excess_percent
         ),

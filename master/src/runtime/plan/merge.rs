@@ -8,7 +8,7 @@ use catena_proto::wire;
 use tonic::Status;
 
 use super::{HasPosition, Plan, find_chain};
-use crate::control::{Observed, Pair, Size};
+use crate::control::{Observed, Pair, Size, shard_bytes_max};
 use crate::runtime::audit::OPERATOR_CAUSE;
 use crate::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 
@@ -67,7 +67,7 @@ pub(crate) fn plan(
         ..Default::default()
     };
     if !request.cancel {
-        forecast(state, &pair, &mut response);
+        forecast(state, observed, &pair, &mut response);
     }
     Ok(Plan {
         commands: vec![command],
@@ -111,7 +111,12 @@ fn default_neighbor<'a>(config: &'a ClusterConfig, chain: &ChainConfig) -> Optio
 }
 
 /// Adds the changes of members that the merge needs, and its drawbacks.
-fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShardsResponse) {
+fn forecast(
+    state: &MasterState,
+    observed: &Observed,
+    pair: &Pair<'_>,
+    response: &mut wire::MergeShardsResponse,
+) {
     match pair.alignment() {
         Ok(None) => {}
         Ok(Some(alignment)) => {
@@ -141,7 +146,7 @@ fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShar
                 .push(format!("the merge must wait, because {why}"));
         }
     }
-    let bytes_max = state.scaling().shard_bytes_max;
+    let bytes_max = shard_bytes_max(state, observed);
     if let Some(bytes) = response
         .bytes
         .filter(|bytes| *bytes > bytes_max && state.scaling().enabled)

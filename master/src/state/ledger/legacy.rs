@@ -14,9 +14,9 @@ const CREATED_WITH_MERGES: &str =
 /// Returns the cause of the command that creates a cluster.
 pub(crate) fn creation_cause(creation: &Change) -> &'static str {
     match creation {
-        Change::CreateWithFloor { creation, .. } | Change::CreateInOneOrder(creation) => {
-            creation_cause(creation)
-        }
+        Change::CreateWithFloor { creation, .. }
+        | Change::CreateGrowing(creation)
+        | Change::CreateGrouped(creation) => creation_cause(creation),
         Change::CreateWithScaling(_) => CREATED_WITH_MERGES,
         _ => "the masters were started with --bootstrap",
     }

@@ -15,6 +15,12 @@ use crate::state::command::{Applied, Command, Refused};
 /// The name under which the scaling controller is paused.
 pub const SCALING: &str = "scaling";
 
+/// The value of [`ScalingPolicy::shard_bytes_max`] that lets the size follow the nodes' data. It is
+/// no valid size, so no operator has chosen it as one. Needs level 7.
+pub const SHARD_BYTES_AUTO: u64 = 0;
+/// The bounds of the automatic size. At 32 MiB/s, their state transfers take 2 and 17 minutes.
+const AUTO_SHARD_BYTES: RangeInclusive<u64> = 4 << 30..=32 << 30;
+
 /// The valid shard sizes. The engine cannot estimate the size of much smaller ranges.
 const SHARD_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 50;
 /// The valid request rates. The highest one turns splits for load off.
@@ -28,7 +34,7 @@ const HOT_EXCESS_PERCENT: RangeInclusive<u64> = 10..=10_000;
 pub struct ScalingPolicy {
     /// True if the scaling controller splits shards.
     pub enabled: bool,
-    /// The size above which a shard is too large.
+    /// The size above which a shard is too large, or [`SHARD_BYTES_AUTO`].
     pub shard_bytes_max: u64,
     /// The reads and writes per second below which a shard is never hot.
     pub hot_requests_per_s: u64,
@@ -47,7 +53,7 @@ impl Default for ScalingPolicy {
     fn default() -> Self {
         Self {
             enabled: false,
-            // A state transfer of this size takes two minutes at the default rate.
+            // A stored state omits this policy, so it stays that of the releases before 0.7.
             shard_bytes_max: 4 << 30,
             // A saturated node serves no more than it can, so a high floor would keep small
             // machines from ever growing. The members' utilization decides.
@@ -65,6 +71,14 @@ impl ScalingPolicy {
     #[must_use]
     pub const fn is_hot_by_capacity(&self) -> bool {
         is_hot_by_capacity(self.hot_requests_per_s, self.is_default_rate_chosen)
+    }
+
+    /// Returns the bounds of the size above which a shard is too large.
+    pub(crate) const fn shard_bytes_bounds(&self) -> RangeInclusive<u64> {
+        match self.shard_bytes_max {
+            SHARD_BYTES_AUTO => AUTO_SHARD_BYTES,
+            fixed => fixed..=fixed,
+        }
     }
 
     pub(in crate::state) fn is_default(&self) -> bool {
@@ -150,7 +164,16 @@ impl MasterState {
             next.hot_requests_per_s,
             next.hot_excess_percent,
         );
-        check("largest shard size", bytes, &SHARD_BYTES, "bytes")?;
+        let size = if bytes == SHARD_BYTES_AUTO {
+            if bytes != held.shard_bytes_max && self.created_config().level < Level::RELEASE_0_7 {
+                let why = "an automatic shard size needs protocol level 7: finish the upgrade";
+                return Err(Refused::Invalid(why.to_owned()));
+            }
+            "automatic".to_owned()
+        } else {
+            check("largest shard size", bytes, &SHARD_BYTES, "bytes")?;
+            format!("{bytes} bytes")
+        };
         check("hot request rate", requests, &HOT_REQUESTS_PER_S, "per s")?;
         check("hot excess", excess, &HOT_EXCESS_PERCENT, "%")?;
         let action = match (held.enabled, next.enabled) {
@@ -168,7 +191,7 @@ impl MasterState {
             (false, false) => "",
         };
         let annotated = command.with_cause(&format!(
-            "{} (largest shard {bytes} bytes; hot from {requests} requests/s and {excess} % above \
+            "{} (largest shard {size}; hot from {requests} requests/s and {excess} % above \
              average{merges})",
             command.cause
         ));

@@ -1,6 +1,7 @@
-//! The measurements for merges that the leader remembers within its term.
+//! The measurements for splits and merges that the leader remembers within its term.
 
 pub(in crate::control) mod quiet;
+pub(in crate::control) mod size;
 mod trial;
 
 use catena_proto::config::ChainConfig;

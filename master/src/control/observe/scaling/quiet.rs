@@ -14,6 +14,7 @@ use catena_proto::load::ShardLoad;
 use catena_proto::split_policy::HOT_REQUESTS_PER_S_DEFAULT;
 use catena_proto::time::Mono;
 
+use super::size::shard_bytes_max;
 use crate::control::discrepancy::Size;
 use crate::control::observe::Observed;
 use crate::state::{Boundary, MasterState, Origin, ScalingPolicy};
@@ -35,9 +36,10 @@ const RATE_MARGIN: u64 = 8;
 /// The largest shard size, as a multiple of what an emptied shard may still hold.
 const EMPTY_MARGIN: u64 = 64;
 
-/// Returns the size of two shards together up to which they are small.
+/// Returns the size of two shards together up to which they are small. It does not follow an automatic
+/// size, or removing a node would start merges, and the moves that they need.
 pub(in crate::control) const fn small_bytes_max(policy: &ScalingPolicy) -> u64 {
-    policy.shard_bytes_max / SIZE_MARGIN
+    *policy.shard_bytes_bounds().start() / SIZE_MARGIN
 }
 
 /// Returns the request rate up to which a shard is idle. An operator who raises the rate of a hot
@@ -155,7 +157,7 @@ impl QuietBoundaries {
         (now, elapsed): (Mono, Duration),
     ) {
         let mut before = std::mem::take(self).timers;
-        let policy = desired.scaling();
+        let (policy, bytes_max) = (desired.scaling(), shard_bytes_max(desired, observed));
         for pair in chains.windows(2) {
             let (left, right) = (pair[0].shard, pair[1].shard);
             let boundary = removable_boundary(desired, right);
@@ -175,7 +177,7 @@ impl QuietBoundaries {
                 continue;
             };
             let bytes = loads[0].bytes.saturating_add(loads[1].bytes);
-            let advanced = reasons(policy, boundary, &loads).map(|reason| {
+            let advanced = reasons(policy, bytes_max, boundary, &loads).map(|reason| {
                 let held = timers
                     .as_ref()
                     .and_then(|timers| timers.lasted.get(&reason));
@@ -237,15 +239,18 @@ pub(in crate::control) fn lapse(
     };
     let load = |chain| observed.current_shard_load(chain, now);
     let loads = [load(left)?, load(right)?];
-    let reason = reasons(desired.scaling(), boundary, &loads).next();
+    let bytes_max = shard_bytes_max(desired, observed);
+    let reason = reasons(desired.scaling(), bytes_max, boundary, &loads).next();
     reason
         .is_none()
         .then_some("the shards have become too large or too busy")
 }
 
-/// Returns the reasons for removing `boundary` that hold now.
+/// Returns the reasons for removing `boundary` that hold now. A shard is too large above
+/// `bytes_max`.
 fn reasons(
     policy: &ScalingPolicy,
+    bytes_max: u64,
     boundary: Boundary,
     loads: &[ShardLoad; 2],
 ) -> impl Iterator<Item = MergeReason> {
@@ -256,13 +261,14 @@ fn reasons(
     let are_idle = policy.merges && bytes <= small_bytes_max(policy) && loads.iter().all(is_idle);
     // The halves of a hot shard may have been tiny from the start.
     let is_for_size = boundary.origin == Origin::Size;
-    let empty_bytes_max = u64::from(is_for_size) * (policy.shard_bytes_max / EMPTY_MARGIN);
+    let empty_bytes_max =
+        u64::from(is_for_size) * (policy.shard_bytes_bounds().start() / EMPTY_MARGIN);
     let is_empty =
         |load: &ShardLoad| load.bytes <= empty_bytes_max && load.writes_per_s <= rate_max;
     // A consumer of time-ordered keys scans through all emptied shards, and never leaves them idle.
     let are_emptied = is_for_size && loads.iter().all(is_empty);
     // A larger result would be split again at once, for its size.
-    let is_regression = boundary.origin == Origin::Regression && bytes <= policy.shard_bytes_max;
+    let is_regression = boundary.origin == Origin::Regression && bytes <= bytes_max;
     let all = [
         (MergeReason::Regression, is_regression),
         (
@@ -294,7 +300,7 @@ mod tests {
             ..ShardLoad::default()
         });
         let backoff_s = 0;
-        reasons(&policy, Boundary { origin, backoff_s }, &loads).collect()
+        reasons(&policy, 4 << 30, Boundary { origin, backoff_s }, &loads).collect()
     }
 
     #[test]
