@@ -26,6 +26,8 @@ pub(crate) const MARGIN: f64 = 0.1;
 /// The additional work of the head for a write, which costs every member 1. The head also serves
 /// the client and decides the write.
 const HEAD_WORK: f64 = 0.5;
+/// The most that this additional work is assumed to be, for an estimate that must not be too low.
+const HEAD_WORK_MAX: f64 = 1.5;
 /// The work of a read, for the one member that serves it.
 const READ_WORK: f64 = 0.5;
 /// The lower bound of the average size, so that differences of a few MiB move nothing.
@@ -283,6 +285,14 @@ impl Balance {
     /// Returns the work of `node` without its additional work as a head.
     pub(crate) fn work_as_member(&self, node: NodeId) -> f64 {
         self.usage(node).member
+    }
+
+    /// Returns the largest factor by which the work of `node` grows if it also heads chains with
+    /// these writes, of which it is a member already.
+    pub(crate) fn growth_as_head(&self, node: NodeId, writes_per_s: f64) -> f64 {
+        let usage = self.usage(node);
+        let work = usage.member + usage.head * HEAD_WORK_MAX / HEAD_WORK;
+        1.0 + HEAD_WORK_MAX * writes_per_s / work.max(1.0)
     }
 
     /// Estimates the best gain beyond [`MARGIN`] from moving one replica off `node`,

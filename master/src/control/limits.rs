@@ -116,15 +116,18 @@ pub const REBALANCE_AFTER: Duration = Duration::from_secs(60);
 /// The utilization from which a node is near its capacity. Queues grow quickly above it, and a split
 /// and its move take a minute.
 pub(crate) const NEAR_CAPACITY_PERCENT: u32 = 70;
-/// The utilization below which nodes may give all their common chains to one head. That head then
-/// stays below [`NEAR_CAPACITY_PERCENT`], from which the heads would be spread again.
-pub(crate) const ONE_HEAD_BELOW_PERCENT: u32 = 40;
+/// The utilization below which a node must stay as the one head of its set's chains. It leaves room
+/// for noise below [`NEAR_CAPACITY_PERCENT`], from which the heads would be spread again.
+pub(crate) const ONE_HEAD_BELOW_PERCENT: u32 = 60;
 /// The shortest time for which an imbalance of load must last before a move, with automatic
 /// splitting on. The rates are already averages over several seconds.
 pub const LOAD_REBALANCE_AFTER_MIN: Duration = Duration::from_secs(5);
 /// The time for which a shard must be too large before it is split. Its size is measured several
 /// times meanwhile.
 pub const LARGE_SPLIT_AFTER: Duration = Duration::from_secs(3);
+/// The longest time for which a move that balances waits for the split of its shard. It spans a few
+/// minutes of the budget of splits, but not the rest of an hour.
+pub(crate) const SPLIT_AWAITED_MAX: Duration = Duration::from_secs(5 * 60);
 /// The time for which a shard must be clearly hot before it is split, so that a burst splits
 /// nothing. Below twice the policy's excess, it is [`REBALANCE_AFTER`].
 pub const HOT_SPLIT_AFTER: Duration = Duration::from_secs(10);

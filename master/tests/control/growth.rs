@@ -138,6 +138,51 @@ fn any_number_of_new_nodes_gets_a_share_of_the_load() {
     }
 }
 
+/// Returns idle nodes with one shard of `gibibytes`, which is too large above 1 GiB.
+fn oversized(nodes: &[u64], gibibytes: u64) -> World {
+    let mut world = World::new(nodes, 3, 1);
+    world.propose(Change::SetScaling(ScalingChange {
+        enabled: Some(true),
+        shard_bytes_max: Some(1 << 30),
+        ..ScalingChange::default()
+    }));
+    world.traffic.bytes = gibibytes << 30;
+    world
+}
+
+#[test]
+fn a_shard_that_is_too_large_is_split_before_it_moves() {
+    // The budget spreads these splits over three minutes, and moves are due after one.
+    let mut world = oversized(&[1, 2, 3, 4, 5, 6], 12);
+    assert!(settles(&mut world), "no rest\n{}", world.transcript);
+    let mut moved = BTreeSet::new();
+    for event in world.state.events() {
+        let shard = event.subject.split(' ').nth(1);
+        match event.action.as_str() {
+            "move-member" => drop(moved.insert(shard)),
+            "split" => assert!(!moved.contains(&shard), "{}", world.transcript),
+            _ => {}
+        }
+    }
+    assert!(!moved.is_empty());
+}
+
+#[test]
+fn a_short_chain_is_refilled_before_it_is_split_unless_no_node_can_join() {
+    for (nodes, first) in [(&[1, 2, 3, 4][..], "append-member"), (&[1, 2, 3], "split")] {
+        let mut world = oversized(nodes, 0);
+        world.run(10_000);
+        // The chain waits for a member that is only silent, before it takes a spare.
+        world.stop(NodeId::new(3), true);
+        world.traffic.bytes = 3 << 29;
+        world.run(60_000);
+        let actions = world.state.events().map(|event| event.action.as_str());
+        let steps = Vec::from_iter(actions.filter(|it| ["append-member", "split"].contains(it)));
+        assert!(steps.contains(&"split"), "{}", world.transcript);
+        assert_eq!(steps[0], first, "{}", world.transcript);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: if is_long_run() { 48 } else { 3 }, ..ProptestConfig::default() })]
 

@@ -78,16 +78,18 @@ pub enum Measure {
     Load,
     /// Data, relative to the capacity of the disks.
     Bytes,
+    /// The numbers of chains.
+    Chains,
 }
 
-/// A change to one chain that evens out the nodes' load or data.
+/// A change to one chain that evens out the nodes' load, data or chains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BalanceStep {
     /// The shard.
     pub shard: ShardId,
     /// One reordering, or one or more moves.
     pub changes: Vec<RebalanceStep>,
-    /// The load, unless the data gains clearly more.
+    /// The main reason. Of load and data, it is the load unless the data gains clearly more.
     pub measure: Measure,
     /// The size of the shard.
     pub bytes: u64,
@@ -111,6 +113,7 @@ impl fmt::Display for BalanceStep {
         f.write_str(match self.measure {
             Measure::Load => " evens out the load",
             Measure::Bytes => " evens out the data",
+            Measure::Chains => " evens out the numbers of chains",
         })
     }
 }

@@ -6,6 +6,7 @@
 //! [`Orders`]. Rebalancing therefore terminates. On nodes with capacity to spare, the potential that
 //! counts here is the one without the heads' additional work.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
@@ -134,10 +135,11 @@ impl<'a> LoadModel<'a> {
         for node in &members {
             *self.chain_counts.entry(*node).or_default() += 1;
         }
-        self.orders.add(members);
+        let writes_per_s = self.balance.weight(chain.shard).writes_per_s;
+        self.orders.add(members, writes_per_s);
     }
 
-    fn chain_count(&self, node: NodeId) -> usize {
+    pub(super) fn chain_count(&self, node: NodeId) -> usize {
         self.chain_counts.get(&node).copied().unwrap_or(0)
     }
 
@@ -153,6 +155,10 @@ impl<'a> LoadModel<'a> {
 
     pub(crate) const fn balance(&self) -> &Balance {
         &self.balance
+    }
+
+    pub(super) const fn orders(&self) -> &Orders {
+        &self.orders
     }
 
     /// Returns the nodes that could join another chain.
@@ -311,13 +317,11 @@ impl<'a> LoadModel<'a> {
     }
 
     fn balance_step(&self) -> Option<BalanceStep> {
-        if self.balance.is_weightless() {
-            return None;
-        }
         let search = Search::new(self, &self.balance, &self.available);
         search
             .best_move(|_| true)
             .or_else(|| search.best_rotation())
+            .or_else(|| search.whole_move_by_count())
     }
 
     /// Returns true if giving `chain` the members that `change` makes of them does not raise the
@@ -367,10 +371,18 @@ impl<'a> LoadModel<'a> {
                 let sources = enough.filter(|from| {
                     self.accepts_target(chain, to) && self.may_replace(chain, *from, to)
                 });
-                sources.map(|from| (self.chain_count(from), chain.shard, from))
+                sources.map(move |from| {
+                    let members = member_nodes(chain);
+                    let after = replaced(&members, from, to);
+                    let affinity = self.orders.affinity(&members, &after);
+                    (
+                        self.chain_count(from),
+                        affinity,
+                        Reverse((chain.shard, from)),
+                    )
+                })
             });
-            let (_, shard, from) =
-                from.max_by_key(|(load, shard, from)| (*load, std::cmp::Reverse((*shard, *from))))?;
+            let (.., Reverse((shard, from))) = from.max()?;
             Some(RebalanceStep::Move { shard, from, to })
         })
     }
@@ -412,14 +424,18 @@ impl<'a> LoadModel<'a> {
         })
     }
 
-    /// Returns true if a chain may change to a better order now. Busy members keep heads that may
-    /// have been spread for their load, and begin no change of a whole set that they could not end.
+    /// Returns true if a chain may change to a better order now. If the new head could not
+    /// carry the whole set, it takes only a chain that does not raise the potential or add an order.
     fn may_take(&self, chain: &ChainConfig, members: &[NodeId], better: &BetterOrder) -> bool {
-        let BetterOrder { order, divides_set } = better;
-        if self.observed.utilization_percent(chain) < Some(ONE_HEAD_BELOW_PERCENT) {
+        let order = &better.order;
+        let load = self.observed.node(order[0]).and_then(ObservedNode::load);
+        let percent = load.and_then(|load| load.utilization_percent).unwrap_or(0);
+        // The estimate is for all chains of the set, so that it does not rise while they change.
+        let growth = self.balance.growth_as_head(order[0], better.writes_gained);
+        if f64::from(percent) * growth < f64::from(ONE_HEAD_BELOW_PERCENT) {
             self.keeps_links(members, order)
         } else {
-            !divides_set && self.is_harmless(chain, |_| order.clone())
+            !better.divides_set && self.is_harmless(chain, |_| order.clone())
         }
     }
 }

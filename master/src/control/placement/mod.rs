@@ -21,10 +21,10 @@ use catena_proto::ids::{Epoch, NodeId, ShardId};
 
 use self::load::{LoadModel, may_reorder, replaced};
 use super::balance::member_nodes;
-use super::discrepancy::{BalanceStep, Discrepancy, Measure, RebalanceStep};
+use super::discrepancy::{BalanceStep, Discrepancy, Measure, RebalanceStep, SplitReason};
 use super::limits::{
     LOAD_REBALANCE_AFTER_MIN, MOVE_CANCELED_AFTER, REBALANCE_AFTER, SLOW_HEAD_DEMOTED_AFTER,
-    moves_max,
+    SPLIT_AWAITED_MAX, moves_max,
 };
 use super::membership::MEMBERSHIP;
 use super::membership::admission::budget::TransferBudget;
@@ -260,7 +260,8 @@ fn begin(round: &mut Round<'_>) {
         );
         // One step per round, so that the next one accounts for it. A slow node gets no more load.
         let burdens = |step: &RebalanceStep| step.gaining_node().is_some_and(|n| slow.contains(&n));
-        if balances && (rebalanced || steps.iter().any(burdens)) {
+        let must_wait = |step| burdens(step) || awaits_split(round, step);
+        if balances && (rebalanced || steps.iter().any(must_wait)) {
             continue;
         }
         let replaces_slow = match (discrepancy, &steps[..]) {
@@ -299,6 +300,17 @@ fn begin(round: &mut Round<'_>) {
             }
         }
     }
+}
+
+/// Returns true if the step moves a shard that is about to be split for its size. A split copies
+/// nothing, and a half may be all that has to move. A move would put the split off until its end.
+fn awaits_split(round: &Round<'_>, step: &RebalanceStep) -> bool {
+    let is_awaited = |due: &Discrepancy| {
+        matches!(due, Discrepancy::SplitDue { shard, reason: SplitReason::TooLarge { .. }, .. }
+            if *shard == step.shard())
+            && round.age(due) < SPLIT_AWAITED_MAX
+    };
+    matches!(step, RebalanceStep::Move { .. }) && round.found.iter().any(is_awaited)
 }
 
 /// Returns true if every node that the step adds, or removes and adds again, is healthy, and no

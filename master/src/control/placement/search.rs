@@ -2,7 +2,10 @@
 //!
 //! A step replaces one member of a chain, or several at once. Replacing all of them lets a chain
 //! move to a group of idle nodes as a unit: chains with the same members share their batches, and
-//! single moves would scatter them.
+//! single moves would scatter them. For the same reason, the search prefers a step that leads to
+//! fewer sets of members to one that gains slightly more.
+
+use std::cmp::Reverse;
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
@@ -15,9 +18,11 @@ use crate::control::observe::Weight;
 /// The number of most promising chains that are examined, so that the cost of a round does not grow
 /// with the cluster.
 const CHAINS_EXAMINED_MAX: usize = 128;
-/// The share of the best gain from which moving all members is preferred. A member that stays
-/// behind scatters the chains, and evening that out takes further splits.
-const WHOLE_CHAIN_GAIN_MIN: f64 = 0.75;
+/// The number of existing sets of members that each of them is tried in, for the same reason.
+const SETS_EXAMINED_MAX: usize = 16;
+/// The share of the best gain from which a step that keeps chains together is preferred. Scattered
+/// chains share no batches, and evening them out takes further splits.
+const GATHERING_GAIN_MIN: f64 = 0.75;
 /// The gain in work, relative to that in bytes, from which a step counts as one for load. Evenly
 /// spread requests make both gains equal. If noise then decided, the move would wait like one for
 /// data, and its shard would be split again meanwhile.
@@ -33,13 +38,28 @@ pub(crate) struct Relocation {
     /// The members afterwards, head first.
     pub(crate) after: Vec<NodeId>,
     pub(crate) gain: Gain,
+    /// A rank that is higher if the step leaves fewer sets: by its affinity, and then by whether it
+    /// replaces all members.
+    gathering: (isize, bool),
+}
+
+impl Relocation {
+    fn steps(&self, chain: &ChainConfig) -> Vec<RebalanceStep> {
+        let shard = chain.shard;
+        let step = |&(from, to)| RebalanceStep::Move { shard, from, to };
+        self.moves.iter().map(step).collect()
+    }
 }
 
 /// A search among the settled chains, with a fixed set of targets.
 pub(crate) struct Search<'a> {
     model: &'a LoadModel<'a>,
     balance: &'a Balance,
+    /// The nodes that may join a chain, those in the fewest chains first.
+    candidates: &'a [NodeId],
     targets: Vec<NodeId>,
+    /// The most common orders that have a target, and only candidates otherwise.
+    orders: Vec<&'a [NodeId]>,
 }
 
 impl<'a> Search<'a> {
@@ -47,7 +67,7 @@ impl<'a> Search<'a> {
     pub(crate) fn new(
         model: &'a LoadModel<'a>,
         balance: &'a Balance,
-        candidates: &[NodeId],
+        candidates: &'a [NodeId],
     ) -> Self {
         let mut targets = Vec::new();
         for measure in [Balance::relative_work, Balance::relative_bytes] {
@@ -57,10 +77,15 @@ impl<'a> Search<'a> {
         }
         targets.sort();
         targets.dedup();
+        let mut orders = model.orders().with_any(&targets);
+        orders.truncate(SETS_EXAMINED_MAX);
+        orders.retain(|order| order.iter().all(|node| candidates.contains(node)));
         Self {
             model,
             balance,
+            candidates,
             targets,
+            orders,
         }
     }
 
@@ -73,11 +98,44 @@ impl<'a> Search<'a> {
             let weight = self.balance.weight(chain.shard);
             Some((chain, self.relocation(chain, weight, MARGIN)?))
         });
-        let (chain, best) = best_by(found, |(_, best)| best.gain.beyond(MARGIN))?;
-        let shard = chain.shard;
-        let moves = best.moves.iter();
-        let moves = moves.map(|&(from, to)| RebalanceStep::Move { shard, from, to });
-        Some(self.step(chain, moves.collect(), best.gain))
+        let (chain, best) = best_gathering(found.collect(), |(_, it)| it, MARGIN)?;
+        Some(self.step(chain, best.steps(chain), best.gain))
+    }
+
+    /// Returns a move of all members of a chain to nodes that are each in at least two chains
+    /// fewer, if that does not raise the potential.
+    pub(super) fn whole_move_by_count(&self) -> Option<BalanceStep> {
+        let count = |node: &NodeId| self.model.chain_count(*node);
+        let emptiest = &self.candidates[..self.candidates.len().min(TARGETS_MAX)];
+        // A balanced cluster saves the visit of every chain.
+        if count(self.candidates.last()?) < count(emptiest.get(1)?) + 2 {
+            return None;
+        }
+        let found = self.model.settled().iter().filter_map(|chain| {
+            let least = chain.members.iter().map(|m| count(&m.node)).min()?;
+            let weight = self.balance.weight(chain.shard);
+            let targets = emptiest.iter().copied();
+            let targets =
+                targets.filter(|to| count(to) + 2 <= least && self.fits(chain, weight, *to));
+            let targets = Vec::from_iter(targets);
+            if targets.len() < chain.members.len().max(2) {
+                return None;
+            }
+            let members = member_nodes(chain);
+            let whole = self.replace(chain, &members, &members, &targets, weight)?;
+            whole.gain.is_harmless().then_some((least, *chain, whole))
+        });
+        let (_, chain, whole) =
+            found.min_by_key(|(least, _, it)| Reverse((*least, it.gathering)))?;
+        // A move for the potential may be due as soon as the halves of a split are measured.
+        (!self.model.has_estimates()).then(|| BalanceStep {
+            measure: Measure::Chains,
+            ..self.step(chain, whole.steps(chain), whole.gain)
+        })
+    }
+
+    fn fits(&self, chain: &ChainConfig, weight: Weight, node: NodeId) -> bool {
+        self.model.accepts_target(chain, node) && self.balance.has_space(node, weight)
     }
 
     /// Returns the best rotation, which passes the work of a head that is near its capacity to a
@@ -158,9 +216,7 @@ impl<'a> Search<'a> {
         margin: f64,
     ) -> Option<Relocation> {
         let members = member_nodes(chain);
-        let fits = |node: &NodeId| {
-            self.model.accepts_target(chain, *node) && self.balance.has_space(*node, weight)
-        };
+        let fits = |node: &NodeId| self.fits(chain, weight, *node);
         let mut targets: Vec<NodeId> = self.targets.iter().copied().filter(fits).collect();
         let burden = |node| self.balance.relative_work(node) + self.balance.relative_bytes(node);
         targets.sort_by(|a, b| burden(*a).total_cmp(&burden(*b)));
@@ -173,13 +229,18 @@ impl<'a> Search<'a> {
         });
         let several = (2..=members.len())
             .filter_map(|count| self.replace(chain, &members, &busiest[..count], &targets, weight));
-        let best = best_by(single.chain(several), |candidate| {
-            candidate.gain.beyond(margin)
-        })?;
-        let needed = WHOLE_CHAIN_GAIN_MIN * best.gain.beyond(margin);
         let whole = self.replace(chain, &members, &members, &targets, weight);
-        let whole = whole.filter(|candidate| candidate.gain.beyond(margin) >= needed);
-        Some(whole.unwrap_or(best))
+        let to_other_sets = self.orders.iter().filter_map(|order| {
+            let only_in = |these: &[NodeId], others: &[NodeId]| {
+                Vec::from_iter(these.iter().copied().filter(|node| !others.contains(node)))
+            };
+            let (leaving, joining) = (only_in(&members, order), only_in(order, &members));
+            let is_possible = joining.len() == leaving.len() && joining.iter().all(fits);
+            is_possible.then(|| self.replace(chain, &members, &leaving, &joining, weight))?
+        });
+        // The first of equals wins, and a chain that takes the order of its new set keeps it.
+        let all = to_other_sets.chain(whole).chain(single).chain(several);
+        best_gathering(all.collect(), |it| it, margin)
     }
 
     /// Replaces each of `leaving` with the first of `targets` that shares no further zone.
@@ -205,8 +266,29 @@ impl<'a> Search<'a> {
         let gain = self.balance.gain(weight, members, &after);
         let is_allowed =
             self.model.puts_zones_first(chain, &after) && self.model.keeps_links(members, &after);
-        is_allowed.then_some(Relocation { moves, after, gain })
+        is_allowed.then(|| Relocation {
+            gathering: (
+                self.model.orders().affinity(members, &after),
+                moves.len() == members.len(),
+            ),
+            moves,
+            after,
+            gain,
+        })
     }
+}
+
+/// Returns the item that leaves the fewest sets, among those that gain nearly as much beyond
+/// `margin` as the best one.
+fn best_gathering<T>(mut items: Vec<T>, of: impl Fn(&T) -> &Relocation, margin: f64) -> Option<T> {
+    let gain = |item: &T| of(item).gain.beyond(margin);
+    let best = items.iter().map(gain).fold(0.0, f64::max);
+    items.retain(|item| gain(item) > GAIN_MIN.max(GATHERING_GAIN_MIN * best));
+    let rank = items.iter().map(|item| of(item).gathering).max()?;
+    best_by(
+        items.into_iter().filter(|it| of(it).gathering == rank),
+        gain,
+    )
 }
 
 /// Returns the first of the items with the highest gain, if that is positive.

@@ -13,7 +13,9 @@ use catena_proto::time::Mono;
 use crate::leader::{Leader, Sent, StepInput, SubscriptionId, Transport};
 use crate::node_model::NodeModel;
 use crate::state::bootstrap::even_split_keys;
-use crate::state::{Applied, Change, Command, Controller, MasterState, WallMs};
+use crate::state::{
+    Applied, Change, Command, Controller, MasterState, SHARD_BYTES_AUTO, ScalingChange, WallMs,
+};
 
 const CLUSTER: ClusterId = ClusterId::new(1);
 const STEP: Duration = Duration::from_millis(500);
@@ -38,6 +40,8 @@ struct Cluster {
     shard_bytes: u64,
     /// The writes per second of each shard.
     writes_per_s: u64,
+    /// The shards whose members report no load.
+    unreported: BTreeSet<ShardId>,
     /// The utilization that each chain costs its head, and each other member.
     percent_per_chain: (u32, u32),
 }
@@ -52,6 +56,7 @@ impl Cluster {
             nodes: Vec::new(),
             shard_bytes: 0,
             writes_per_s: 0,
+            unreported: BTreeSet::new(),
             percent_per_chain: (0, 0),
         };
         cluster.apply(Change::CreateCluster {
@@ -71,12 +76,17 @@ impl Cluster {
         let (disk, addr) = (DiskId::new(id.into()), format!("node-{id}:1"));
         let mut node = NodeModel::new(CLUSTER, NodeId::new(id), disk, addr);
         node.zone = zone.to_owned();
-        let (subscription, open) = (SubscriptionId(id), node.open());
+        self.nodes.push((node, 1 << 50));
+        self.subscribe(self.nodes.len() - 1);
+    }
+
+    fn subscribe(&mut self, at: usize) {
+        let node = &mut self.nodes[at].0;
+        let (subscription, open) = (SubscriptionId(node.id.get()), node.open());
         let opened = self
             .leader
             .on_open(self.now, subscription, open, &mut Discard);
         opened.expect("one process per node");
-        self.nodes.push((node, 1 << 50));
     }
 
     fn wall(&self) -> WallMs {
@@ -134,6 +144,9 @@ impl Cluster {
                 _ => (0, self.percent_per_chain.1),
             };
             percent += cost;
+            if self.unreported.contains(&chain.shard) {
+                continue;
+            }
             shards.push(ShardLoad {
                 shard: chain.shard,
                 bytes: self.shard_bytes,
@@ -161,6 +174,10 @@ impl Cluster {
 
     fn orders(&self) -> BTreeSet<Vec<u64>> {
         self.chains().into_iter().collect()
+    }
+
+    fn sets(&self) -> BTreeSet<BTreeSet<u64>> {
+        self.chains().into_iter().map(BTreeSet::from_iter).collect()
     }
 
     /// Runs the cluster for five minutes, and asserts that placement then takes no further step.
@@ -264,8 +281,7 @@ fn each_set_of_a_grown_cluster_gets_one_order_and_no_node_heads_most_chains() {
         (3..nodes).for_each(|_| cluster.add(""));
         cluster.settle();
         let (chains, orders) = (cluster.chains(), cluster.orders());
-        let sets = BTreeSet::from_iter(orders.iter().map(BTreeSet::from_iter));
-        assert_eq!(sets.len(), orders.len(), "{chains:?}");
+        assert_eq!(cluster.sets().len(), orders.len(), "{chains:?}");
         for node in 1..=nodes {
             let headed = chains.iter().filter(|chain| chain[0] == node).count();
             let is_member = chains.iter().any(|chain| chain.contains(&node));
@@ -275,7 +291,7 @@ fn each_set_of_a_grown_cluster_gets_one_order_and_no_node_heads_most_chains() {
 }
 
 #[test]
-fn an_order_that_an_operator_has_chosen_stays() {
+fn an_order_that_an_operator_has_chosen_stays_in_both_halves_of_a_split() {
     let mut cluster = Cluster::new(&[""; 3], 4);
     let (shard, order) = (ShardId::new(2), [3, 2, 1].map(NodeId::new).to_vec());
     cluster.apply(Change::OrderChain { shard, order });
@@ -284,6 +300,11 @@ fn an_order_that_an_operator_has_chosen_stays() {
         cluster.chains(),
         [[1, 2, 3], [3, 2, 1], [1, 2, 3], [1, 2, 3]]
     );
+    let chain = &cluster.state.config().expect("a cluster").chains[&shard];
+    let (epoch, key) = (chain.epoch, "5".into());
+    cluster.apply(Change::SplitShard { shard, epoch, key });
+    cluster.settle();
+    assert_eq!(cluster.chains()[4], [3, 2, 1]);
 }
 
 #[test]
@@ -293,4 +314,55 @@ fn a_chain_whose_floor_needs_all_members_keeps_its_order() {
     cluster.apply(Change::SetMinCopies { shard, min_copies });
     cluster.settle();
     assert_eq!(cluster.orders().len(), 3);
+}
+
+#[test]
+fn a_set_gets_one_head_completely_or_not_at_all() {
+    // With three heads, each node uses 35% or 42% of its capacity, and with one, the head 51% or 66%.
+    for (percent_per_chain, orders, reorderings) in [((17, 9), 1, 2), ((22, 10), 3, 0)] {
+        let mut cluster = Cluster::new(&[""; 3], 3);
+        (cluster.writes_per_s, cluster.percent_per_chain) = (1_000, percent_per_chain);
+        cluster.settle();
+        let found = (cluster.orders().len(), cluster.subjects("order").len());
+        assert_eq!(found, (orders, reorderings), "{percent_per_chain:?}");
+    }
+}
+
+#[test]
+fn a_cluster_that_grows_by_whole_sets_keeps_them() {
+    for (shard_bytes, writes_per_s) in [(0, 0), (GIB, 0), (0, 1_000), (GIB, 1_000)] {
+        let mut cluster = Cluster::new(&[""; 3], 18);
+        (cluster.shard_bytes, cluster.writes_per_s) = (shard_bytes, writes_per_s);
+        for sets in [2, 3] {
+            (0..3).for_each(|_| cluster.add(""));
+            cluster.settle();
+            let found = (cluster.sets().len(), cluster.orders().len());
+            let case = (shard_bytes, writes_per_s, cluster.chains());
+            assert_eq!(found, (sets, sets), "{case:?}");
+        }
+    }
+}
+
+#[test]
+fn an_automatic_size_is_an_eighth_of_a_nodes_data_within_its_bounds() {
+    let set = |cluster: &mut Cluster, bytes| {
+        cluster.apply(Change::SetScaling(ScalingChange {
+            shard_bytes_max: Some(bytes),
+            ..ScalingChange::default()
+        }));
+        cluster.run(10);
+        crate::control::shard_bytes_max(&cluster.state, cluster.leader.observed())
+    };
+    for (shard_gib, wanted_gib) in [(1, 4), (20, 10), (100, 32)] {
+        let mut cluster = Cluster::new(&[""; 3], 4);
+        cluster.shard_bytes = shard_gib * GIB;
+        assert_eq!(set(&mut cluster, SHARD_BYTES_AUTO), wanted_gib * GIB);
+        assert_eq!(set(&mut cluster, 4 * GIB), 4 * GIB);
+
+        // A new leader that has no size of some shards takes them for average ones.
+        cluster.unreported = [1, 2].map(ShardId::new).into();
+        cluster.leader = Leader::new(cluster.now, None);
+        (0..3).for_each(|at| cluster.subscribe(at));
+        assert_eq!(set(&mut cluster, SHARD_BYTES_AUTO), wanted_gib * GIB);
+    }
 }

@@ -158,6 +158,9 @@ pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
     let Discrepancy::SplitDue { shard, key, reason } = due else {
         return None;
     };
+    if awaits_refill(round, *shard) {
+        return Some("its chain is refilled first".to_owned());
+    }
     let mut wait = LARGE_SPLIT_AFTER;
     if let SplitReason::Hot { excess_percent, .. } = *reason {
         let mut needed = [MEMBERSHIP, PLACEMENT].into_iter();
@@ -188,4 +191,14 @@ pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
         return Some(format!("the condition must last {} s", wait.as_secs()));
     }
     check_split(round.desired, round.observed, *shard, round.now).err()
+}
+
+/// Returns true if the chain is short, and another node could join it. A pending split would keep
+/// that node out.
+fn awaits_refill(round: &Round<'_>, shard: ShardId) -> bool {
+    round.shard(shard).is_some_and(|(chain, _)| {
+        let mut nodes = round.config.nodes.keys();
+        chain.members.len() < round.desired.replicas_wanted()
+            && nodes.any(|node| chain.position(*node).is_none() && round.may_stay(*node))
+    })
 }
