@@ -10348,7 +10348,8 @@ pub struct ScalingPolicy {
     /// True if the masters split shards by themselves. `catena init` turns it on.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
-    /// The size above which a shard is too large.
+    /// The size above which a shard is too large. 0 is automatic: an eighth of a node's data, between
+    /// 4 and 32 GiB.
     #[prost(uint64, tag = "2")]
     pub shard_bytes_max: u64,
     /// The reads and writes per second below which a shard is never hot.
@@ -10475,6 +10476,7 @@ pub struct ChangeScalingRequest {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(bool, optional, tag = "2")]
     pub enabled: ::core::option::Option<bool>,
+    /// 0 makes the size automatic, which needs level 7.
     #[prost(uint64, optional, tag = "3")]
     pub shard_bytes_max: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "4")]

@@ -39,7 +39,8 @@ impl Level {
     /// - the version target of a recovery: in a chain's config, a replica's metadata, split records
     ///   and seals;
     /// - the refusal of a placement removal beside a permit to stop;
-    /// - `CreateInOneOrder` in the masters' log, and an operator's order in their ledger;
+    /// - `CreateGrouped` in the masters' log, an automatic largest size of a shard, and an
+    ///   operator's order in their ledger;
     /// - the trees of Redis collections;
     /// - `RaiseLevel` from below level 6 in the log of frozen masters.
     pub const RELEASE_0_7: Self = Self(7);

@@ -15,7 +15,7 @@ pub struct SplitPolicy {
     pub paused: bool,
     /// True if the scaling controller splits shards.
     pub enabled: bool,
-    /// The size above which a shard is too large.
+    /// The size above which a shard is too large; 0 if it is automatic.
     pub shard_bytes_max: u64,
     /// The reads and writes per second below which a shard is never hot.
     pub hot_requests_per_s: u64,
