@@ -10,16 +10,17 @@ use catena_input::json::{JsonBytes, rfc3339};
 use catena_proto::range::printable;
 use catena_proto::wire::disconnect_request::Target;
 use catena_proto::wire::{self, load_client::LoadClient};
-use futures::{StreamExt, TryFutureExt};
+use futures::StreamExt;
 use serde::Serialize;
 use tonic::{Code, Response, Status};
 
-use super::monitor::REQUESTS_IN_FLIGHT_MAX;
+use super::monitor::{REQUESTS_IN_FLIGHT_MAX, failure_reason};
 use super::{ClusterView, call_at, error_at};
-use crate::{Channel, Error};
+use crate::{Cause, Channel, Error};
 
 /// The most entries that a node reports in each order.
 pub const LIMIT_MAX: u32 = 100;
+const OLD_RELEASE: &str = "the node runs catena 0.6: upgrade it";
 
 /// The report of each node, or the reason why there is none.
 pub type Reports = BTreeMap<u64, Result<wire::TopResponse, String>>;
@@ -313,7 +314,7 @@ impl SlowRequest {
 #[must_use]
 pub fn explain_old_release(status: Status) -> Status {
     match status.code() {
-        Code::Unimplemented => Status::unimplemented("the node runs catena 0.6: upgrade it"),
+        Code::Unimplemented => Status::unimplemented(OLD_RELEASE),
         _ => status,
     }
 }
@@ -329,7 +330,8 @@ impl ClusterView {
         let call = async |mut node: LoadClient<Channel>| node.top(request.clone()).await;
         let reports = self.call_nodes(None, timeout, call).await.into_iter();
         let explained = |(node, report): (u64, Result<_, Error>)| {
-            (node, report.map_err(|error| error.cause().to_string()))
+            let addr = &self.nodes[&node].info.addr;
+            (node, report.map_err(|error| failure_reason(addr, &error)))
         };
         reports.map(explained).collect()
     }
@@ -365,7 +367,14 @@ impl ClusterView {
                 // The address of a silent node may belong to another by now.
                 node.status.as_ref().map_err(|why| error_at(addr, &**why))?;
                 let client = LoadClient::new(self.connector.channel(addr)?);
-                call_at(addr, timeout, call(client).map_err(explain_old_release)).await
+                let unless_old = async {
+                    match call(client).await {
+                        Err(why) if why.code() == Code::Unimplemented => Ok(Response::new(None)),
+                        result => result.map(|response| response.map(Some)),
+                    }
+                };
+                let response = call_at(addr, timeout, unless_old).await?;
+                response.ok_or_else(|| Error::Failed(Cause::Refused(OLD_RELEASE.into())))
             };
             (*id, response.await)
         });

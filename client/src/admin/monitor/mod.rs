@@ -160,7 +160,7 @@ async fn query(
 }
 
 /// Returns the error's text without the address, which the view already has.
-fn failure_reason(addr: &str, error: &Error) -> String {
+pub(super) fn failure_reason(addr: &str, error: &Error) -> String {
     match error.cause() {
         Cause::Unreachable(text) | Cause::Refused(text) => {
             text.replacen(&format!("{addr}: "), "", 1)
