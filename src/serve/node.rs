@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_chainnode::RedisShards;
@@ -198,6 +199,10 @@ impl HeadedShards for LocalShards {
 
     fn has_quota(&self) -> bool {
         self.0.has_quota()
+    }
+
+    fn defer_evictions(&self, key: &Arc<Bytes>) {
+        self.0.defer_evictions(key);
     }
 
     fn may_have_rows(&self, range: KeyRange) -> BoxFuture<'_, bool> {

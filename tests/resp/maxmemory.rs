@@ -163,3 +163,36 @@ fn the_old_setting_is_not_confirmed_after_a_change_with_an_unknown_outcome() {
     assert_ne!(reply, Value::ok());
     configure(client, "maxmemory 2mb");
 }
+
+#[test]
+#[ignore = "slow"]
+fn nothing_is_evicted_for_the_space_of_rows_that_are_not_swept_yet() {
+    let split = ["--split-keys", "resp/0/m"];
+    let cluster = Cluster::start(&[&["--nodes", "1", "--masters", "1"][..], &split].concat());
+    let client = &mut Connection::open_when_serving(cluster.resp_addr(1));
+    let value = "v".repeat(10_000);
+    for (database, removal) in ["ZREMRANGEBYRANK log 0 -2000", "DEL log"]
+        .into_iter()
+        .enumerate()
+    {
+        client.run(&format!("SELECT {database}"));
+        for start in (0..20_000).step_by(4000) {
+            let pairs = (start..start + 4000).map(|number| format!(" {number} {number:0100}"));
+            let line = format!("ZADD log{}", String::from_iter(pairs));
+            assert_eq!(client.run(&line), Value::Integer(4000));
+        }
+        // The set takes about 5 MB, and the strings 3 MB.
+        configure(client, "maxmemory 6mb maxmemory-policy allkeys-lru");
+        wait_until("the database is measured", || {
+            info(client, "used_memory").len() == "5000000".len()
+        });
+        assert!(client.run(removal).integer() > 0);
+        for batch in 0..60 {
+            let pairs = (0..5).map(|key| format!(" session:{batch}:{key} {value}"));
+            let line = format!("MSET{}", String::from_iter(pairs));
+            wait_until("there is room", || client.run(&line) == Value::ok());
+        }
+        let keys = 301 - database as i64;
+        assert_eq!(client.run("DBSIZE").integer(), keys, "{removal}");
+    }
+}

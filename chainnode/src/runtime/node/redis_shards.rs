@@ -14,6 +14,7 @@ use crate::engine::{EngineError, PageLimit, View};
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::read_pool::Lane;
+use crate::space::quota::runtime::QuotaState;
 
 /// The deleted keys after which the search for a row gives up.
 const TOMBSTONES_MAX: usize = 1024;
@@ -23,6 +24,7 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 /// The shards of Redis databases that a node heads.
 pub struct RedisShards {
     topology: Arc<Topology>,
+    quotas: Arc<QuotaState>,
     /// A strong reference would keep the data directory locked.
     storage: Weak<Storage>,
 }
@@ -33,6 +35,7 @@ impl RedisShards {
     pub fn of(node: &RunningNode) -> Self {
         Self {
             topology: Arc::clone(&node.ctx.topology),
+            quotas: Arc::clone(&node.quotas),
             storage: Arc::downgrade(&node.ctx.storage),
         }
     }
@@ -56,6 +59,11 @@ impl RedisShards {
         let config = self.topology.config();
         let mut quotas = config.quotas.prefixes.iter();
         quotas.any(|quota| quota.bytes.is_some() && quota.range().overlap(&DATABASE_ROWS).is_some())
+    }
+
+    /// Makes evictions wait for the deletion of a collection's dead rows, until its `key` is dropped.
+    pub fn defer_evictions(&self, key: &Arc<Bytes>) {
+        self.quotas.dead_rows.add(Arc::downgrade(key));
     }
 
     /// Returns false if the engine is known to have no row in `range`.

@@ -5,6 +5,7 @@
 //! removal proves again that its generation is dead, so an outdated list of shards does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,7 +43,8 @@ const REMOVALS_MAX: usize = 64;
 const BULK_BATCHES_MAX: usize = 8;
 /// Steps of upkeep in flight. Each is a large transaction.
 const UPKEEP_STEPS_MAX: usize = LARGE_TRANSACTIONS_MAX;
-/// The time for which one collection is kept up, before others get its place.
+/// The time for which one collection is kept up, before others get its place. A sweep is finished,
+/// because evictions would resume between two visits.
 const UPKEEP_VISIT_MAX: Duration = Duration::from_secs(2);
 /// The pause before the upkeep of a collection is tried again, as on a full disk.
 const UPKEEP_RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -59,6 +61,9 @@ pub trait HeadedShards: Send + Sync {
 
     /// Returns true if a quota limits the size of some rows of the databases.
     fn has_quota(&self) -> bool;
+
+    /// Makes evictions wait for the deletion of a collection's dead rows, until its `key` is dropped.
+    fn defer_evictions(&self, key: &Arc<Bytes>);
 
     /// Returns false if a listed range is known to be empty.
     fn may_have_rows(&self, range: KeyRange) -> BoxFuture<'_, bool>;
@@ -232,19 +237,25 @@ impl Sweeper {
     async fn visit(&self, (entry, work): (Registered, Work)) {
         match work {
             Work::Removal => self.remove(&entry).await,
-            Work::Upkeep(_) => self.keep_up(&entry).await,
+            Work::Upkeep(first) => self.keep_up(&entry, first).await,
         }
         self.queued.lock().remove(&entry.prefix);
     }
 
-    async fn keep_up(&self, entry: &Registered) {
+    async fn keep_up(&self, entry: &Registered, mut upkeep: Upkeep) {
         let until = Instant::now() + UPKEEP_VISIT_MAX;
-        while Instant::now() < until {
+        let mut deferral = None;
+        while Instant::now() < until || upkeep == Upkeep::Sweep {
+            deferral = (upkeep == Upkeep::Sweep)
+                .then(|| deferral.unwrap_or_else(|| self.defer_evictions(entry)));
             let _permit = self.upkeep_permits.acquire().await;
             let began = Instant::now();
             match self.executor.keep_up(&entry.key).await {
-                // Writers of the collection wait for a step, so they get as much time again.
-                Ok(Some(_)) => sleep(began.elapsed()).await,
+                Ok(Some(done)) => {
+                    upkeep = done;
+                    // Writers of the collection wait for a step, so they get as much time again.
+                    sleep(began.elapsed()).await;
+                }
                 Ok(None) => return,
                 Err(reply) => {
                     tracing::debug!(?reply, "cannot sweep or convert the pages of a collection");
@@ -259,13 +270,37 @@ impl Sweeper {
 
     /// Removes a generation if it is dead.
     async fn remove(&self, suspect: &Registered) {
-        let removal = async {
-            let client = self.executor.store.client().await?;
-            Box::pin(suspect.remove_if_dead(client, &self.bulk_permits)).await
-        };
-        if let Err(error) = removal.await {
+        if let Err(error) = Box::pin(self.try_remove(suspect)).await {
             tracing::debug!(%error, "cannot remove the rows of a deleted collection");
         }
+    }
+
+    /// Deletes the rows of a dead generation, and then its entry.
+    async fn try_remove(&self, suspect: &Registered) -> Result<(), Error> {
+        let client = self.executor.store.client().await?;
+        if !suspect.is_dead(client).await? {
+            return Ok(());
+        }
+        let mut rest = ScanRange::prefix(suspect.prefix.clone()).keys_only();
+        let mut has_more = suspect.delete_first(client, &mut rest).await?;
+        // Small generations come all the time, and are gone before an eviction would begin.
+        let _deferral = has_more.then(|| self.defer_evictions(suspect));
+        while has_more {
+            let _permit = self.bulk_permits.acquire().await;
+            let began = Instant::now();
+            has_more = suspect.delete_first(client, &mut rest).await?;
+            // The pause grows with the shard's load.
+            sleep(began.elapsed()).await;
+        }
+        let entry = registry_entry(&suspect.prefix);
+        client.delete(entry).await.map(drop)
+    }
+
+    /// Makes the evictions around a generation wait until the result is dropped.
+    fn defer_evictions(&self, entry: &Registered) -> Arc<Bytes> {
+        let key = Arc::new(entry.key.clone());
+        self.shards.defer_evictions(&key);
+        key
     }
 }
 
@@ -308,31 +343,14 @@ impl Registered {
         header.is_some_and(|header| header.generation == Some(self.generation))
     }
 
-    /// Deletes the rows and then the entry, if the generation is dead. Each batch but the first
-    /// needs one of the `permits`.
-    pub(super) async fn remove_if_dead(
-        &self,
-        client: &Client,
-        permits: &Semaphore,
-    ) -> Result<(), Error> {
+    /// Returns true if the generation has neither a fence nor a header, and so can never get one.
+    async fn is_dead(&self, client: &Client) -> Result<bool, Error> {
         // In the opposite order, a build could replace its fence with a header between the reads.
         if client.get(self.prefix.clone()).await?.is_some() {
-            return Ok(());
+            return Ok(false);
         }
         let header = client.get(self.key.clone()).await?;
-        if header.is_some_and(|header| self.is_named_by(seal_of(client), &header.value)) {
-            return Ok(());
-        }
-        let mut rest = ScanRange::prefix(self.prefix.clone()).keys_only();
-        let mut has_more = self.delete_first(client, &mut rest).await?;
-        while has_more {
-            let _permit = permits.acquire().await;
-            let began = Instant::now();
-            has_more = self.delete_first(client, &mut rest).await?;
-            // The pause grows with the shard's load.
-            sleep(began.elapsed()).await;
-        }
-        client.delete(registry_entry(&self.prefix)).await.map(drop)
+        Ok(header.is_none_or(|header| !self.is_named_by(seal_of(client), &header.value)))
     }
 
     /// Deletes the first rows of `rest`, and advances it. Returns true if it may have more.

@@ -47,6 +47,9 @@ const COMMAND_KEYS_MAX: usize = 64;
 /// The longest wait for the commit of deletions.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The coldness of a part with dead rows, which exceeds that of any key. It gets the entire excess.
+const COLDNESS_OF_DEAD_ROWS: f64 = 1e30;
+
 /// The state of one part's eviction. None of it is needed by the next head.
 pub(super) struct Evictor {
     ctx: Arc<EvictionContext>,
@@ -66,6 +69,8 @@ pub(super) struct Evictor {
     rests_until: Mono,
     /// True if the shard did not accept the last deletions.
     is_blocked: bool,
+    /// True if the sweeper was freeing space in the part at the last check.
+    has_dead_rows: bool,
 }
 
 impl Evictor {
@@ -82,6 +87,7 @@ impl Evictor {
             kept_bytes: None,
             rests_until: Mono::ZERO,
             is_blocked: false,
+            has_dead_rows: false,
         }
     }
 
@@ -113,16 +119,27 @@ impl Evictor {
             self.is_blocked = false;
         }
         let needs_sample = has_excess && self.victims.is_empty() && now >= self.rests_until;
+        let is_divided = self.part.range != KeyRange::prefix(self.part.prefix.clone());
         if needs_sample {
             let is_first = self.kept_bytes.is_none();
             self.choose_victims().await;
             // The excess was set without this finding. It may belong to a colder shard, or make room
             // for a write that cannot fit.
-            let is_divided = self.part.range != KeyRange::prefix(self.part.prefix.clone());
             if is_first && !self.victims.is_empty() && (is_divided || self.kept_bytes > Some(0)) {
                 self.report_finding();
                 self.ctx.quotas.await_grants().await;
             }
+        }
+        let has_dead_rows = self.ctx.quotas.dead_rows.are_in(&self.part.range);
+        let had_dead_rows = std::mem::replace(&mut self.has_dead_rows, has_dead_rows);
+        if has_dead_rows {
+            return false;
+        }
+        // The part was given the excess of the other shards too.
+        if had_dead_rows && is_divided && has_excess {
+            self.report_finding();
+            self.ctx.quotas.await_grants().await;
+            return true;
         }
         let mut victims = self.victims.take(self.part.excess_bytes(), clock::now());
         if victims.is_empty() {
@@ -202,7 +219,9 @@ impl Evictor {
             policy,
             ..
         } = &self.part;
-        let coldness = if self.is_exhausted() {
+        let coldness = if self.has_dead_rows {
+            COLDNESS_OF_DEAD_ROWS
+        } else if self.is_exhausted() {
             0.0
         } else if self.is_blocked {
             COLDNESS_MIN

@@ -30,6 +30,7 @@ use tokio::sync::{Notify, broadcast};
 use self::users::UserRates;
 use super::{Finding, Ledger, Limit};
 use crate::runtime::state::topology::Topology;
+use crate::space::eviction::dead_rows::DeadRows;
 
 /// The number of evicted keys by which a receiver may fall behind before it misses some.
 const UNREPORTED_EVICTIONS_MAX: usize = 8192;
@@ -51,6 +52,7 @@ pub(crate) struct QuotaState {
     exchanged: Notify,
     /// The keys that this node evicts.
     pub(crate) evictions: broadcast::Sender<Bytes>,
+    pub(crate) dead_rows: DeadRows,
 }
 
 impl QuotaState {
@@ -64,6 +66,7 @@ impl QuotaState {
             configured: Notify::new(),
             exchanged: Notify::new(),
             evictions: broadcast::Sender::new(UNREPORTED_EVICTIONS_MAX),
+            dead_rows: DeadRows::default(),
         }
     }
 
