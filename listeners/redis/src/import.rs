@@ -220,7 +220,7 @@ impl Import<'_> {
                     reads_ahead: false,
                 };
                 let mut view = rows.view(&revision).unwrap_or_else(|| View::new(revision));
-                view.learn(reader.read(&wants).await?, 0);
+                view.learn(reader.read(&wants).await?);
                 rows.insert_view(view, 0);
             }
         }

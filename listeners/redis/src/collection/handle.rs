@@ -269,8 +269,8 @@ impl<'b, 'a> Collection<'b, 'a> {
 
     /// Calls `look` with the facts about a section's rows.
     pub(super) fn with_known<T>(&self, section: Section, look: impl FnOnce(&Known) -> T) -> T {
-        let sections = self.draft.view.as_ref().map(View::read);
-        match sections.as_ref().and_then(|all| all.get(&section)) {
+        let facts = self.draft.view.as_ref().map(View::read);
+        match facts.as_ref().and_then(|all| all.sections.get(&section)) {
             Some(known) => look(known),
             None => look(&Known::default()),
         }

@@ -247,13 +247,14 @@ pub(super) fn put_number(output: &mut Vec<u8>, mut number: u64) {
 }
 
 pub(super) fn take_number(input: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..56).step_by(7) {
+    let (mut number, mut shift) = (0, 0);
+    while shift < 56 {
         let byte = *input.split_off_first()?;
         number |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return (number <= AMOUNT_MAX).then_some(number);
         }
+        shift += 7;
     }
     None
 }

@@ -15,6 +15,7 @@ mod corruption_tests;
 mod draft;
 mod handle;
 mod header;
+mod known_pages;
 mod page;
 mod paged;
 mod plan;

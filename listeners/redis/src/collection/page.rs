@@ -6,8 +6,8 @@
 //! link   ID, height, the number of elements below it, their size
 //! ```
 //!
-//! The pages are the elements of the section [`PAGES`], so they are read, cached, committed and
-//! copied like any others. As with a header, decoding trusts nothing.
+//! The pages are the elements of the section [`PAGES`], so they are committed and copied like any
+//! others. As with a header, decoding trusts nothing.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -27,6 +27,8 @@ pub(super) const UNLINKED_HEIGHT: u8 = u8::MAX;
 const ENTRY_BYTES_MIN: usize = 48;
 /// The children of a page beyond which it is corrupt. The sum of their counts cannot overflow.
 const CHILDREN_MAX: usize = 1024;
+/// About the least size of a child's entry.
+const CHILD_BYTES_MIN: usize = 8;
 /// The size of an element from which its leaf continues in a second row.
 const LONG_LEAF_BYTES: u64 = VALUE_BYTES_MAX as u64 - 16;
 
@@ -84,6 +86,14 @@ impl Link {
         }
         leaves
     }
+}
+
+/// A row to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PageRow {
+    /// The name of the row.
+    pub(super) number: u64,
+    pub(super) is_inner: bool,
 }
 
 /// An entry of an inner page.
@@ -173,6 +183,12 @@ impl Node {
         std::iter::from_fn(next).take(CHILDREN_MAX)
     }
 
+    pub(super) fn all_children(&self) -> Vec<Child<'_>> {
+        let mut children = Vec::with_capacity(self.page.len() / CHILD_BYTES_MIN);
+        children.extend(self.children());
+        children
+    }
+
     /// Returns each child with its part of `ranks`, counted from its own first element.
     pub(super) fn children_with(
         &self,
@@ -222,9 +238,9 @@ pub(super) fn divide(
 #[derive(Debug, Default)]
 pub(super) struct Effort {
     /// The rows without which it cannot finish. If it fails without any, the tree is corrupt.
-    pub(super) missing: Vec<Bytes>,
+    pub(super) missing: Vec<PageRow>,
     /// The rows that later operations will probably need.
-    pub(super) ahead: Vec<Bytes>,
+    pub(super) ahead: Vec<PageRow>,
     pub(super) visited: usize,
     pub(super) written_bytes: usize,
 }
@@ -244,26 +260,29 @@ impl Pages<'_> {
     /// Returns a page, or records that it must be read.
     pub(super) fn load(&mut self, link: Link) -> Option<Node> {
         self.effort.visited += 1;
-        let sections = self.view.map(View::read);
-        let known = sections.as_ref().and_then(|all| all.get(&PAGES));
+        let facts = self.view.map(View::read);
         let mut is_unread = false;
         let row = |name: [u8; 8]| match self.part.edits.get(&name[..]) {
             Some(edit) => edit.value.clone(),
             None => {
-                let value = known.and_then(|known| known.elements.get(&name[..]));
-                is_unread |= value.is_none() && known.is_none_or(|known| !known.covers(&name));
-                value.cloned()
+                let number = u64::from_be_bytes(name);
+                let known = facts.as_ref().and_then(|facts| facts.pages.get(number));
+                is_unread |= known.is_none();
+                known?.clone()
             }
         };
         let node = Node::of_rows(link, link.names().map(row));
         if is_unread {
-            let names = link.names().map(|name| Bytes::copy_from_slice(&name));
+            let rows = link.names().map(|name| PageRow {
+                number: u64::from_be_bytes(name),
+                is_inner: !link.is_leaf(),
+            });
             let bytes = if link.is_leaf() { link.bytes } else { 0 };
             match &mut self.ahead_bytes {
-                None => self.effort.missing.extend(names),
+                None => self.effort.missing.extend(rows),
                 Some(left) if bytes <= *left => {
                     *left -= bytes;
-                    self.effort.ahead.extend(names);
+                    self.effort.ahead.extend(rows);
                 }
                 Some(_) => {}
             }

@@ -269,9 +269,9 @@ impl Collection<'_, '_> {
                 return None;
             }
             let (mut wants, stored) = (Wants::default(), &self.draft.part(PAGES).stored);
-            for (names, count) in [(missing, 1), (ahead, 0)] {
-                for name in names {
-                    wants.add(PAGES, stored, Query::Get(name), count);
+            for (rows, count) in [(missing, 1), (ahead, 0)] {
+                for row in rows {
+                    wants.add(PAGES, stored, Query::Page(row), count);
                 }
             }
             self.draft.view = Some(self.buffer.need_elements(base.clone(), wants)?);

@@ -12,6 +12,7 @@ use catena_proto::range::KeyRange;
 use catena_proto::rng::Rng;
 
 use super::draft::{Part, edge_of};
+use super::page::PAGES;
 use super::view::SHARED_BYTES_MAX;
 use super::{Draft, ELEMENT_OVERHEAD_BYTES, Revision, Section};
 use super::{SUFFIX_BYTES_MAX, row_key, row_range, row_value};
@@ -259,7 +260,10 @@ impl Planner {
                 staging,
             });
         }
-        if bytes + ops * ELEMENT_OVERHEAD_BYTES <= SHARED_BYTES_MAX {
+        // A view takes pages without a copy, so they need no limit here.
+        let copied = (0..).zip(&draft.parts).filter(|(at, _)| *at != PAGES.0);
+        let copied = copied.map(|(_, part)| edited_bytes(part, 3 * ELEMENT_OVERHEAD_BYTES));
+        if copied.sum::<usize>() <= SHARED_BYTES_MAX {
             self.plan.successions.push(Succession {
                 base: draft.base,
                 revision: Revision {
@@ -320,13 +324,16 @@ fn batch_bytes(key: &[u8], draft: &Draft) -> usize {
         } else {
             row_bytes
         };
-        let sizes = part
-            .edits
-            .iter()
-            .map(|(name, edit)| name.len() + edit.value.as_ref().map_or(0, Bytes::len));
-        sizes.map(|size| overhead + size).sum::<usize>()
+        edited_bytes(part, overhead)
     };
     (0..).zip(&draft.parts).map(section_bytes).sum()
+}
+
+/// Returns the size of a section's edits, with `overhead` bytes for each.
+fn edited_bytes(part: &Part, overhead: usize) -> usize {
+    let edits = part.edits.iter();
+    let sizes = edits.map(|(name, edit)| name.len() + edit.value.as_ref().map_or(0, Bytes::len));
+    sizes.map(|size| overhead + size).sum()
 }
 
 fn element_changes(prefix: &[u8], draft: &Draft) -> Result<Vec<Change>, Refusal> {

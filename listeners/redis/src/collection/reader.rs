@@ -8,6 +8,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, try_join_all};
 
 use super::draft::Summary;
+use super::page::{PAGES, PageRow};
 use super::view::{Content, Demand, Fact, Query, Walked};
 use super::{Direction, ELEMENT_OVERHEAD_BYTES, Element, Finding, Section, Span, Wants, successor};
 use super::{element_of, row_key, row_range, stem};
@@ -74,14 +75,16 @@ struct Cursor {
 impl<E: Send> Reader<'_, E> {
     pub(crate) async fn read(&self, wants: &Wants) -> Result<Vec<Finding>, E> {
         let (mut findings, mut names, mut scans) = (Vec::new(), Vec::new(), Vec::new());
+        let mut pages = Vec::new();
         for (&section, (stored, queries)) in &wants.0 {
             for (query, demand) in queries {
                 let walked = move |walked: Result<_, E>| {
                     Ok(Finding(section, Fact::Walked(query.clone(), walked?)))
                 };
                 match query {
-                    Query::Get(_) if demand.most == 0 && !self.reads_ahead => {}
                     Query::Get(name) => names.push((section, name)),
+                    Query::Page(_) if demand.most == 0 && !self.reads_ahead => {}
+                    Query::Page(row) => pages.push(*row),
                     Query::Range(span, direction, content) => {
                         scans.push(
                             self.range(section, span, *direction, *content, stored, *demand)
@@ -113,8 +116,24 @@ impl<E: Send> Reader<'_, E> {
         if !names.is_empty() {
             findings.extend(self.get(names).await?);
         }
+        for rows in pages.chunks(CONCURRENT_READS_MAX) {
+            findings.extend(self.get_pages(rows).await?);
+        }
         findings.extend(try_join_all(scans).await?);
         Ok(findings)
+    }
+
+    async fn get_pages(&self, rows: &[PageRow]) -> Result<Vec<Finding>, E> {
+        let key = |row: &PageRow| row_key(&self.prefix, PAGES, &row.number.to_be_bytes());
+        let keys = Vec::from_iter(rows.iter().map(key));
+        let values = self.storage.get(&keys).await?;
+        self.storage.hold(rows.len() * ELEMENT_OVERHEAD_BYTES)?;
+        let finding = |(row, value): (&PageRow, Option<Bytes>)| {
+            // A row may keep its whole frame or block in memory.
+            let value = value.as_deref().map(Bytes::copy_from_slice);
+            Finding(PAGES, Fact::Page(*row, value))
+        };
+        Ok(rows.iter().zip(values).map(finding).collect())
     }
 
     async fn get(&self, names: Vec<(Section, &Bytes)>) -> Result<Vec<Finding>, E> {

@@ -81,7 +81,7 @@ impl Tree {
             place.bytes = place.bytes.saturating_add(bytes);
         };
         while !node.link.is_leaf() {
-            let children = Vec::from_iter(node.children());
+            let children = node.all_children();
             let at = child_for(pages, &children, name)?;
             for Child { link, .. } in &children[..at] {
                 pass(link.len, link.bytes);
@@ -329,7 +329,7 @@ fn reach(pages: &mut Pages<'_>, node: &Node, edits: &Edits, room: &mut usize) ->
         let read = link.bytes / READ_BYTES_PER_WRITTEN * u64::from(link.is_leaf());
         ROW_BYTES + written.max(read) as usize
     };
-    let children = Vec::from_iter(node.children());
+    let children = node.all_children();
     let Some(groups) = partition(pages, &children, edits) else {
         *room = room.saturating_sub(cost(node.link, edits.len()));
         return edits.len();
@@ -362,7 +362,7 @@ fn rewrite(pages: &mut Pages<'_>, node: &Node, edits: &Edits, ends: [bool; 2]) -
     if node.link.is_leaf() {
         return Some(leaves(pages, &edited(node, edits), growth));
     }
-    let old = Vec::from_iter(node.children());
+    let old = node.all_children();
     let (mut new, mut next) = (Vec::with_capacity(old.len() + 1), 0);
     for (at, group) in partition(pages, &old, edits)? {
         new.extend_from_slice(&old[next..at]);
@@ -381,7 +381,8 @@ fn rewrite(pages: &mut Pages<'_>, node: &Node, edits: &Edits, ends: [bool; 2]) -
 
 /// Returns the names and values of a leaf after `edits`.
 fn edited<'a>(leaf: &'a Node, edits: &'a Edits) -> Vec<(&'a [u8], &'a [u8])> {
-    let (mut old, mut new) = (leaf.entries().peekable(), Vec::new());
+    let mut old = leaf.entries().peekable();
+    let mut new = Vec::with_capacity(leaf.page.len().min(leaf.link.len as usize) + edits.len());
     for (name, edit) in edits {
         let name = &name[..];
         new.extend(std::iter::from_fn(|| {

@@ -298,6 +298,23 @@ fn scattered_edits_beyond_a_batch_are_folded_later_and_copy_nothing() {
 }
 
 #[test]
+fn scattered_writes_read_their_leaves_but_no_inner_page_again() {
+    let mut driver = Driver::default();
+    for start in (0..20_000).step_by(5000) {
+        let entry = |at| format!("{0} {0:0100}", start + at);
+        driver.call(&numbered("ZADD k", 5000, entry));
+    }
+    driver.context.cache = Some(Arc::default());
+    let moves = |round: usize| move |at| format!("{0}.5 {0:0100}", at * 200 + round * 40);
+    for round in 0..5 {
+        driver.check(&numbered("ZADD k CH", 100, moves(round)), "100");
+        // One for the header, and one for the members and their leaves.
+        let round_trips = driver.round_trips;
+        assert!(round < 2 || round_trips == 2, "{round}: {round_trips}");
+    }
+}
+
+#[test]
 fn a_scattered_removal_that_fitted_a_batch_as_rows_copies_nothing() {
     let (mut driver, member) = (Driver::default(), |number: usize| format!("{number:0150}"));
     driver.call(&numbered("ZADD k", 80_000, |at| {

@@ -15,11 +15,12 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::draft::{Part, Summary};
-use super::page::{Link, PAGES};
+use super::known_pages::{KnownPages, row_bytes};
+use super::page::{Link, PAGES, PageRow};
 use super::plan::Succession;
 use super::{Direction, ELEMENT_OVERHEAD_BYTES, Element, Match, Revision, Search, Section, Span};
 
-/// The largest view that transactions share. It bounds the time for which one holds the lock.
+/// The elements of a view that transactions share. It bounds the time for which one holds the lock.
 pub(super) const SHARED_BYTES_MAX: usize = 256 << 10;
 
 /// The part of its elements that a range returns.
@@ -43,6 +44,7 @@ impl Content {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Query {
     Get(Bytes),
+    Page(PageRow),
     Range(Span, Direction, Content),
     /// Passes this many elements, and keeps only the last name.
     Skip(Span, Direction, u64),
@@ -56,6 +58,7 @@ impl Query {
     fn bytes_with(&self, walked: &Walked) -> usize {
         let own = match self {
             Self::Get(name) => name.len(),
+            Self::Page(row) => size_of_val(row),
             Self::Range(span, ..) | Self::Skip(span, ..) | Self::Count(span) => span_bytes(span),
             Self::Search(links, search) => size_of_val(&links[..]) + search.value.len(),
         };
@@ -100,7 +103,7 @@ impl Wants {
     /// Returns the gets of pages.
     pub(crate) fn of_pages(&self) -> Option<Self> {
         let mut pages = self.0.get(&PAGES)?.clone();
-        pages.1.retain(|query, _| matches!(query, Query::Get(_)));
+        pages.1.retain(|query, _| matches!(query, Query::Page(_)));
         Some(Self([(PAGES, pages)].into()))
     }
 
@@ -132,6 +135,7 @@ impl Finding {
             Fact::Elements(span, elements) => {
                 span_bytes(span) + elements.iter().map(Element::bytes).sum::<usize>()
             }
+            Fact::Page(_, value) => row_bytes(value.as_ref()),
             Fact::Walked(query, walked) => query.bytes_with(walked),
         }
     }
@@ -141,6 +145,8 @@ impl Finding {
 pub(super) enum Fact {
     /// All elements of a span.
     Elements(Span, Vec<Element>),
+    /// The value of a page's row, if it exists.
+    Page(PageRow, Option<Bytes>),
     Walked(Query, Walked),
 }
 
@@ -221,23 +227,20 @@ impl Known {
         }
     }
 
-    fn learn(&mut self, fact: Fact) {
-        match fact {
-            Fact::Elements(span, elements) => {
-                self.cover(&span);
-                for Element { name, value } in elements {
-                    self.set(name, Some(value));
-                }
-            }
-            Fact::Walked(mut query, walked) => {
-                if let Query::Skip(span, ..) | Query::Count(span) = &mut query {
-                    span.start = Bytes::copy_from_slice(&span.start);
-                    span.end = span.end.as_deref().map(Bytes::copy_from_slice);
-                }
-                self.walk_bytes += query.bytes_with(&walked);
-                self.walks.insert(query, walked);
-            }
+    fn learn_elements(&mut self, span: &Span, elements: Vec<Element>) {
+        self.cover(span);
+        for Element { name, value } in elements {
+            self.set(name, Some(value));
         }
+    }
+
+    fn learn_walk(&mut self, mut query: Query, walked: Walked) {
+        if let Query::Skip(span, ..) | Query::Count(span) = &mut query {
+            span.start = Bytes::copy_from_slice(&span.start);
+            span.end = span.end.as_deref().map(Bytes::copy_from_slice);
+        }
+        self.walk_bytes += query.bytes_with(&walked);
+        self.walks.insert(query, walked);
     }
 
     /// Applies the committed edits of a section.
@@ -260,64 +263,111 @@ impl Known {
     }
 }
 
-type Sections = BTreeMap<Section, Known>;
+/// The content of a view.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Facts {
+    pub(super) sections: BTreeMap<Section, Known>,
+    pub(super) pages: KnownPages,
+}
 
-fn bytes_of(sections: &Sections) -> usize {
-    sections
-        .values()
-        .map(|known| known.bytes + known.walk_bytes)
-        .sum()
+impl Facts {
+    fn section_bytes(&self) -> usize {
+        let sections = self.sections.values();
+        sections.map(|known| known.bytes + known.walk_bytes).sum()
+    }
+
+    /// Returns true if transactions may share the facts after they have learned `findings`.
+    fn is_shareable(&self, findings: &[Finding]) -> bool {
+        let (mut section_bytes, mut page_bytes) = (self.section_bytes(), [0; 2]);
+        for finding in findings {
+            match finding.1 {
+                Fact::Page(row, _) => page_bytes[usize::from(row.is_inner)] += finding.bytes(),
+                _ => section_bytes += finding.bytes(),
+            }
+        }
+        section_bytes <= SHARED_BYTES_MAX && self.pages.is_shareable(page_bytes)
+    }
+
+    fn known(&mut self, section: Section) -> &mut Known {
+        self.sections.entry(section).or_default()
+    }
 }
 
 /// The facts about one revision. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     pub(crate) revision: Revision,
-    sections: Arc<RwLock<Sections>>,
+    facts: Arc<RwLock<Facts>>,
 }
 
 impl View {
     pub(crate) fn new(revision: Revision) -> Self {
-        let sections = Arc::default();
-        Self { revision, sections }
+        Self::with(revision, Facts::default())
     }
 
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, Sections> {
-        self.sections.read()
+    fn with(revision: Revision, facts: Facts) -> Self {
+        let facts = Arc::new(RwLock::new(facts));
+        Self { revision, facts }
+    }
+
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, Facts> {
+        self.facts.read()
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        bytes_of(&self.read())
+        let facts = self.read();
+        facts.section_bytes() + facts.pages.bytes()
     }
 
-    /// Adds validated findings of about this size. A view that outgrows sharing becomes a copy.
-    pub(crate) fn learn(&mut self, findings: Vec<Finding>, bytes: usize) {
-        let old_bytes = self.bytes();
-        if (old_bytes..old_bytes + bytes).contains(&SHARED_BYTES_MAX) {
-            let copy = self.read().clone();
-            self.sections = Arc::new(RwLock::new(copy));
+    /// Adds validated findings. A view that outgrows sharing becomes a copy.
+    pub(crate) fn learn(&mut self, findings: Vec<Finding>) {
+        let old = self.read();
+        let outgrows = old.is_shareable(&[]) && !old.is_shareable(&findings);
+        let copy = outgrows.then(|| old.clone());
+        drop(old);
+        if let Some(copy) = copy {
+            self.facts = Arc::new(RwLock::new(copy));
         }
-        let mut sections = self.sections.write();
+        let mut facts = self.facts.write();
         for Finding(section, fact) in findings {
-            sections.entry(section).or_default().learn(fact);
+            match fact {
+                Fact::Elements(span, all) => facts.known(section).learn_elements(&span, all),
+                Fact::Page(row, value) => facts.pages.learn(row, value),
+                Fact::Walked(query, walked) => facts.known(section).learn_walk(query, walked),
+            }
         }
+    }
+
+    /// Returns the view, or a copy without the kinds of facts that are too large to share.
+    fn into_shareable(self) -> Self {
+        let facts = self.read();
+        if facts.is_shareable(&[]) {
+            drop(facts);
+            return self;
+        }
+        let sections = (facts.section_bytes() <= SHARED_BYTES_MAX).then(|| facts.sections.clone());
+        let (sections, pages) = (sections.unwrap_or_default(), facts.pages.shareable());
+        Self::with(self.revision.clone(), Facts { sections, pages })
     }
 
     /// Returns the view of the `revision` that the edits of `parts` have made from this one.
     pub(super) fn advance(self, revision: Revision, parts: &[Part]) -> Self {
-        let unshared = Arc::try_unwrap(self.sections).map(RwLock::into_inner);
-        let mut sections = unshared.unwrap_or_else(|shared| shared.read().clone());
+        let unshared = Arc::try_unwrap(self.facts).map(RwLock::into_inner);
+        let mut facts = unshared.unwrap_or_else(|shared| shared.read().clone());
         for (number, part) in (0..).zip(parts).filter(|(_, part)| !part.edits.is_empty()) {
-            sections
-                .entry(Section(number))
-                .or_default()
-                .apply(part, Content::Elements);
-            if let Some(names) = sections.get_mut(&Content::Names.of(Section(number))) {
+            let section = Section(number);
+            if section == PAGES {
+                // This section has only the results of searches.
+                facts.sections.remove(&section);
+                facts.pages.apply(part);
+                continue;
+            }
+            facts.known(section).apply(part, Content::Elements);
+            if let Some(names) = facts.sections.get_mut(&Content::Names.of(section)) {
                 names.apply(part, Content::Names);
             }
         }
-        let sections = Arc::new(RwLock::new(sections));
-        Self { revision, sections }
+        Self::with(revision, facts)
     }
 }
 
@@ -361,16 +411,14 @@ impl Cache {
         (view.revision == *revision).then(|| view.clone())
     }
 
-    /// Makes `view` the entry of its key. If it is too large, the key starts again without one.
+    /// Makes the shareable part of `view` the entry of its key.
     pub(crate) fn insert(&self, view: View) {
+        let view = view.into_shareable();
         let (key, view_bytes) = (view.revision.key.clone(), view.bytes());
         // These are freed after the lock is released.
         let mut evicted = Vec::new();
         let mut state = self.0.lock();
         evicted.push(state.remove(&key));
-        if view_bytes > SHARED_BYTES_MAX {
-            return;
-        }
         let (serial, bytes) = (
             state.serial + 1,
             view_bytes + key.len() + VIEW_OVERHEAD_BYTES,

@@ -272,7 +272,7 @@ impl Loader<'_> {
         let mut view = known.unwrap_or_else(|| View::new(revision.clone()));
         let bytes = findings.iter().map(Finding::bytes).sum();
         let learn = move || {
-            view.learn(findings, bytes);
+            view.learn(findings);
             view
         };
         let view = if bytes > GROUP_BYTES_MAX {

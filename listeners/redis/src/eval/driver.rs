@@ -465,7 +465,7 @@ impl RowSource for Reads<'_> {
             let known = self.rows.view(revision).or_else(|| cache?.get(revision));
             let mut view = known.unwrap_or_else(|| View::new(revision.clone()));
             let bytes = findings.iter().map(Finding::bytes).sum();
-            view.learn(findings, bytes);
+            view.learn(findings);
             cache.inspect(|cache| cache.insert(view.clone()));
             self.rows.insert_view(view, bytes);
         }

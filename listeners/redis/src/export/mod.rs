@@ -211,7 +211,7 @@ impl Source<'_> {
                 };
                 let findings = reader.read(&wants).now_or_never();
                 let mut view = known.view(&revision).unwrap_or_else(|| View::new(revision));
-                view.learn(findings.expect("saved rows are read without waiting")?, 0);
+                view.learn(findings.expect("saved rows are read without waiting")?);
                 known.insert_view(view, 0);
             }
         }
