@@ -106,7 +106,12 @@ impl<'a> Search<'a> {
     /// fewer, if that does not raise the potential.
     pub(super) fn whole_move_by_count(&self) -> Option<BalanceStep> {
         let count = |node: &NodeId| self.model.chain_count(*node);
-        let emptiest = &self.candidates[..self.candidates.len().min(TARGETS_MAX)];
+        // A node that has its share would only have to pass another chain on.
+        let total: usize = self.candidates.iter().map(count).sum();
+        let below_mean = self
+            .candidates
+            .partition_point(|node| count(node) * self.candidates.len() < total);
+        let emptiest = &self.candidates[..below_mean.min(TARGETS_MAX)];
         // A balanced cluster saves the visit of every chain.
         if count(self.candidates.last()?) < count(emptiest.get(1)?) + 2 {
             return None;

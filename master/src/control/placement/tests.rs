@@ -318,9 +318,9 @@ fn a_chain_whose_floor_needs_all_members_keeps_its_order() {
 
 #[test]
 fn a_set_gets_one_head_completely_or_not_at_all() {
-    // With three heads, each node uses 35% or 42% of its capacity, and with one, the head 51% or 66%.
-    for (percent_per_chain, orders, reorderings) in [((17, 9), 1, 2), ((22, 10), 3, 0)] {
-        let mut cluster = Cluster::new(&[""; 3], 3);
+    // With three heads, each node uses 32% or 44% of its capacity, and with one, the head 48% or 60%.
+    for (percent_per_chain, orders, reorderings) in [((4, 2), 1, 8), ((5, 3), 3, 0)] {
+        let mut cluster = Cluster::new(&[""; 3], 12);
         (cluster.writes_per_s, cluster.percent_per_chain) = (1_000, percent_per_chain);
         cluster.settle();
         let found = (cluster.orders().len(), cluster.subjects("order").len());
@@ -340,6 +340,24 @@ fn a_cluster_that_grows_by_whole_sets_keeps_them() {
             let case = (shard_bytes, writes_per_s, cluster.chains());
             assert_eq!(found, (sets, sets), "{case:?}");
         }
+    }
+}
+
+#[test]
+fn the_replacement_of_a_drained_node_gathers_the_chains_that_it_has_left() {
+    for shard_bytes in [0, GIB] {
+        let mut cluster = Cluster::new(&[""; 3], 12);
+        cluster.shard_bytes = shard_bytes;
+        (0..3).for_each(|_| cluster.add(""));
+        cluster.settle();
+        let (node, wish) = (NodeId::new(3), Some(super::DesiredNodeState::Drain));
+        cluster.apply(Change::WishNode { node, wish });
+        // The replacement arrives before placement evens out the other five.
+        cluster.run(30);
+        assert!(cluster.sets().len() > 2);
+        cluster.add("");
+        cluster.settle();
+        assert_eq!(cluster.sets().len(), 2, "{:?}", cluster.chains());
     }
 }
 
