@@ -29,6 +29,10 @@ fn assert_settings(client: &mut Connection, bytes: &str, policy: &str) {
     assert_eq!(info(client, "maxmemory_policy"), policy);
 }
 
+fn used(client: &mut Connection) -> u64 {
+    info(client, "used_memory").parse().expect("a size")
+}
+
 fn as_holder(client: &mut Connection, action: &str) -> Value {
     let script = format!("if redis.call('get', KEYS[1]) == ARGV[1] then {action} return 1 end");
     client.call(&["EVAL", &script, "1", "lock", "me"])
@@ -95,8 +99,6 @@ fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
         .run("CONFIG SET maxmemory-policy allkeys-lru maxmemory 1")
         .expect_error("ERR");
     assert_settings(client, "1048576", "noeviction");
-    let used =
-        |client: &mut Connection| -> u64 { info(client, "used_memory").parse().expect("a size") };
     wait_until("the database is full", || {
         client.run("APPEND probe 1").is_error("OOM")
             && (1_800_000..2_300_000).contains(&used(client))
@@ -181,18 +183,18 @@ fn nothing_is_evicted_for_the_space_of_rows_that_are_not_swept_yet() {
             let line = format!("ZADD log{}", String::from_iter(pairs));
             assert_eq!(client.run(&line), Value::Integer(4000));
         }
-        // The set takes about 5 MB, and the strings 3 MB.
+        // The set takes about 5 MB, and the strings 4 MB.
         configure(client, "maxmemory 6mb maxmemory-policy allkeys-lru");
-        wait_until("the database is measured", || {
-            info(client, "used_memory").len() == "5000000".len()
-        });
+        wait_until("the database is measured", || used(client) > 4_700_000);
+        let before = used(client);
         assert!(client.run(removal).integer() > 0);
-        for batch in 0..60 {
+        wait_until("the sweep has begun", || used(client) < before - 100_000);
+        for batch in 0..80 {
             let pairs = (0..5).map(|key| format!(" session:{batch}:{key} {value}"));
             let line = format!("MSET{}", String::from_iter(pairs));
             wait_until("there is room", || client.run(&line) == Value::ok());
         }
-        let keys = 301 - database as i64;
+        let keys = 401 - database as i64;
         assert_eq!(client.run("DBSIZE").integer(), keys, "{removal}");
     }
 }

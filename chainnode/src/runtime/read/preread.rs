@@ -89,7 +89,8 @@ fn read(
     // Read the position before the rows, so that the rows are at least as new as the position.
     let (as_of, full_value_max, with_replaced) = {
         let replica = handle.replica.read();
-        let with_replaced = may_be_refused && replica.needs_replaced_rows(command);
+        let may_wait = may_be_refused || batch_of(command).is_some();
+        let with_replaced = may_wait && replica.needs_replaced_rows(command);
         if let Command::Write { key, .. } = command
             && !force
             && !with_replaced

@@ -11,7 +11,6 @@
 
 pub(crate) mod candidate;
 pub(crate) mod collections;
-pub(crate) mod dead_rows;
 pub(crate) mod last_uses;
 pub(crate) mod runtime;
 pub(crate) mod sweep;

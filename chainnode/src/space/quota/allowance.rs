@@ -124,6 +124,12 @@ impl Allowances {
         })
     }
 
+    /// Returns true if a prefix of `key` may have no room for `bytes` before the next grant.
+    pub(crate) fn delays_write(&self, key: &[u8], bytes: u64) -> bool {
+        let mut limits = self.limits().enumerate();
+        limits.any(|(no, limit)| key.starts_with(&limit.prefix) && !self.has_ample_room(no, bytes))
+    }
+
     /// Returns the size of a row if a limit's sample has it exactly, and otherwise 0.
     pub(crate) fn known_bytes(&self, no: usize, key: &[u8]) -> u64 {
         self.account(no)

@@ -4,6 +4,7 @@
 #[cfg(test)]
 mod tests;
 
+use bytes::Bytes;
 use catena_proto::access::RESP_INTERNAL_PREFIX;
 use catena_proto::op::Command;
 use catena_proto::transaction::Transaction;
@@ -21,13 +22,19 @@ impl Replica {
         &self.allowances
     }
 
-    /// Returns true if a quota would refuse `command`, unless the rows that it replaces are read.
+    /// Returns true if a quota would refuse `command` unless the rows that it replaces are read, or
+    /// delay it although it deletes some. The room that it would wait for may be its own to make.
     pub(crate) fn needs_replaced_rows(&self, command: &Command) -> bool {
-        let mut is_refused = false;
+        let (mut is_refused, mut written_bytes, mut deleted) = (false, 0, None);
         Proposal::Command(command).each_row(|key, bytes| {
             is_refused |= bytes > 0 && self.allowances.refuses_row(key, bytes);
+            written_bytes += bytes;
+            if bytes == 0 && deleted.is_none() {
+                deleted = Some(key.clone());
+            }
         });
-        is_refused
+        let is_delayed = |key: Bytes| self.allowances.delays_write(&key, written_bytes);
+        is_refused || (written_bytes > 0 && deleted.is_some_and(is_delayed))
     }
 
     /// Returns the bytes that this replica should evict now, if it is the head.

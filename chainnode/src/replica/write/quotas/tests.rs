@@ -112,6 +112,11 @@ fn a_full_prefix_admits_retries_and_deletes() {
 
 /// Returns a chain whose prefix `p/` is exactly full.
 fn with_full_prefix() -> World {
+    with_prefix(Policy::Refuse, 1 << 20)
+}
+
+/// Returns a chain whose prefix `p/` has `used_bytes`, and a quota of 1 MiB.
+fn with_prefix(policy: Policy, used_bytes: u64) -> World {
     let mut world = World::default();
     for line in ["nodes 1", "chain 1", "run 3000"] {
         execute(&mut world, line).expect("a valid command");
@@ -119,14 +124,14 @@ fn with_full_prefix() -> World {
     let limit = Limit {
         prefix: "p/".into(),
         bytes: 1 << 20,
-        policy: Policy::Refuse,
+        policy,
     };
     assert!(is_admitted(
         &mut world,
         &format!("batch put p/a 1234567 + put p/z {:087}", 0)
     ));
     world.step(1, Input::Quota(QuotaInput::Limits(vec![limit.clone()])));
-    grant(&mut world, limit, 1 << 20);
+    grant(&mut world, limit, used_bytes);
     world
 }
 
@@ -138,6 +143,20 @@ fn is_admitted(world: &mut World, request: &str) -> bool {
         Ok(_) => true,
         Err(Refusal::OverQuota { .. } | Refusal::ReadOnly { .. }) => false,
         Err(other) => panic!("{request}: {other}"),
+    }
+}
+
+#[test]
+fn a_batch_that_frees_space_does_not_wait_for_evictions() {
+    for (deleted, must_wait) in [("p/z", false), ("p/missing", true)] {
+        let mut world = with_prefix(Policy::Lru, 2 << 20);
+        let request = format!("at 1 batch del {deleted} + keep p/a 12345678");
+        for line in [&request, "run 100"] {
+            execute(&mut world, line).expect("a valid command");
+        }
+        let (_, result) = world.replies.pop().expect("a reply");
+        let has_waited = matches!(result, Err(Refusal::AwaitsQuota { .. }));
+        assert_eq!((has_waited, result.is_ok()), (must_wait, !must_wait));
     }
 }
 

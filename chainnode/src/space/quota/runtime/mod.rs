@@ -30,7 +30,7 @@ use tokio::sync::{Notify, broadcast};
 use self::users::UserRates;
 use super::{Finding, Ledger, Limit};
 use crate::runtime::state::topology::Topology;
-use crate::space::eviction::dead_rows::DeadRows;
+use crate::space::eviction::runtime::dead_rows::DeadRows;
 
 /// The number of evicted keys by which a receiver may fall behind before it misses some.
 const UNREPORTED_EVICTIONS_MAX: usize = 8192;
