@@ -130,6 +130,10 @@ fn top_names_the_keys_and_connections_of_every_api_and_they_can_be_closed_withou
     assert!(redis.is_closed());
     cluster.run(&["disconnect", &id]).ended(3);
     cluster.run(&["disconnect", "alice"]).ended(2);
+    for (target, hint) in [("9/1", "no such node"), ("--user=anonymous", "NODE/NUMBER")] {
+        let refused = cluster.run(&["disconnect", target]).ended(3);
+        assert!(refused.stderr.contains(hint), "{}", refused.stderr);
+    }
     for entry in matching(&seen, "connections", &json!({"api": "etcd"})) {
         let id = entry["connection"].as_str().expect("an ID");
         cluster.run(&["disconnect", id]).ended(0);

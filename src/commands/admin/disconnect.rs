@@ -76,10 +76,19 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         ));
     }
     if closed == 0 {
-        let (why, help) = (
-            "no such connection is open",
-            "`catena top` shows the busiest ones",
-        );
+        let (why, help) = match node {
+            Some(_) if results.is_empty() => {
+                ("there is no such node", "`catena status` lists the nodes")
+            }
+            Some(_) => (
+                "no such connection is open",
+                "`catena top` shows the busiest ones",
+            ),
+            None => (
+                "no open connection has logged in as this user",
+                "close an anonymous client's connection by its NODE/NUMBER from `catena top`",
+            ),
+        };
         return Err(Failure::new(Exit::NotFound, "not_found", what, why, help));
     }
     if output.is_json() {
