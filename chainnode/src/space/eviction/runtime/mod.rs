@@ -5,7 +5,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: I/O and timers")]
 
-pub(crate) mod dead_rows;
 mod evictor;
 pub(crate) mod members;
 

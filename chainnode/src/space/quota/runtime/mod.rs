@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: I/O and timers")]
 
+pub(crate) mod dead_rows;
 pub(crate) mod exchange;
 pub(crate) mod task;
 pub(crate) mod users;
@@ -27,10 +28,10 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::{Notify, broadcast};
 
+use self::dead_rows::DeadRows;
 use self::users::UserRates;
 use super::{Finding, Ledger, Limit};
 use crate::runtime::state::topology::Topology;
-use crate::space::eviction::runtime::dead_rows::DeadRows;
 
 /// The number of evicted keys by which a receiver may fall behind before it misses some.
 const UNREPORTED_EVICTIONS_MAX: usize = 8192;
