@@ -1,5 +1,6 @@
 //! The writes that go on over a quota and on a full disk, and those that are refused.
 
+use catena_proto::rng::mix;
 use catena_testkit::wait_until;
 
 use super::lookalikes::message;
@@ -150,8 +151,11 @@ fn a_full_disk_has_a_reserve_for_consumers_and_then_blocking_pops_wait() {
     // The small records use up the room that is left for a job, but not for its record. Each pop lets a
     // compaction free some room again, so it is spent completely before the next.
     let mut fields = 0..;
+    // A flush would compress a repeated letter, and free the reserve as fast as a slow client spends it.
+    let letter = |at| char::from(b'!' + (mix(at as u64) % 94) as u8);
+    let noise = String::from_iter((0..RECORD_BYTES).map(letter));
     let must_wait = |_| {
-        for record in [&job[..], &job[..RECORD_BYTES / 4]] {
+        for record in [&noise[..], &noise[..RECORD_BYTES / 4]] {
             let is_refused = |field: usize| {
                 let reply = client.call(&["HSET", "running", &field.to_string(), record]);
                 assert!(reply.is_error("UNAVAILABLE") || reply.integer() == 1);
