@@ -1,4 +1,4 @@
-//! Who sees which keys of the load, and who may close connections.
+//! The access rules for the keys in `catena top`, and for closing connections.
 
 use catena_testkit::wait_until;
 

@@ -1,4 +1,4 @@
-//! Who causes the load of a cluster: the reports of all nodes as one, for `catena top` and the
+//! The sources of a cluster's load: the reports of all nodes as one, for `catena top` and the
 //! console. A node without a report is unknown, and never counts as idle.
 
 use std::cmp::Reverse;

@@ -1,4 +1,4 @@
-//! What the console shows can be read and found, at any width.
+//! The legibility of the console and its filter, at any width.
 
 use serde_json::json;
 

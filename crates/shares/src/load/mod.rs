@@ -1,4 +1,4 @@
-//! Who causes a node's load, for `catena top`, Redis's `SLOWLOG` and the rates of shards.
+//! The sources of a node's load, for `catena top`, Redis's `SLOWLOG` and the rates of shards.
 //!
 //! The node and its listeners each record the requests of their own clients in one [`Load`].
 //! `samples`, `slow` and `shared` have the rules; this module adds locks, clocks and random numbers.

@@ -13,7 +13,7 @@ pub(super) const KEYS_MAX: usize = 8;
 const PER_TICK_MAX: usize = 4;
 const REQUESTS_MAX: usize = 64 * PER_TICK_MAX;
 
-/// What a request is waiting for.
+/// The wait that a request is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Its turn: behind earlier requests of its connection, or under a rate limit.
