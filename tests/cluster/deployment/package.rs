@@ -73,9 +73,12 @@ fn the_debian_package_has_valid_units_and_runs_outside_the_checkout() {
     );
 
     for role in ["master", "node"] {
-        check_unit(&root, role);
+        let start = format!("serve {role} --config /etc/catena/{role}.toml");
+        check_unit(&root, role, &start, "notify");
         check_example(&root, role);
     }
+    let follow = "standby follow ${STANDBY_STORE} $STANDBY_OPTIONS";
+    check_unit(&root, "standby", follow, "exec");
 
     let mut installed = Command::new(root.join("usr/bin/catena"));
     installed.env_clear().current_dir(&scratch);
@@ -111,12 +114,12 @@ fn the_package_refuses_an_upgrade_after_which_a_daemon_would_not_start() {
     }
 }
 
-fn check_unit(root: &Path, role: &str) {
+fn check_unit(root: &Path, role: &str, arguments: &str, kind: &str) {
     let name = format!("catena-{role}.service");
     let unit = std::fs::read_to_string(root.join("usr/lib/systemd/system").join(&name));
     let unit = unit.expect(&name);
-    let start = format!("=/usr/bin/catena serve {role} --config /etc/catena/{role}.toml\n");
-    assert!(unit.contains(&start) && unit.contains("\nType=notify\n"));
+    let start = format!("=/usr/bin/catena {arguments}\n");
+    assert!(unit.contains(&start) && unit.contains(&format!("\nType={kind}\n")));
 
     // `verify` checks that the programs and the man page exist.
     let moved = unit.replace("=/usr/bin/", &format!("={}/usr/bin/", root.display()));
