@@ -88,6 +88,18 @@ backup:
   # Instead of `store`, the name of a ReadWriteMany claim.
   claim: ""
 
+# Makes a new cluster a standby: see docs/operations/standby.md. A pod like that of `cli` follows
+# the primary's backup, and sorts in /tmp.
+standby:
+  # The primary's backup store: a URL with credentials as for `backup`, or a path in
+  # `extraVolumeMounts`. If empty, no follower runs.
+  store: ""
+  # Further flags of `catena standby follow`, such as [--max-lag=5m].
+  args: []
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+    limits: {memory: 1Gi}
+
 monitoring:
   # PodMonitors for the Prometheus Operator.
   podMonitors: false

@@ -83,6 +83,27 @@ def find(kind: str, values: Object, directory: Path) -> list[Object]:
     return [item for item in items if item["kind"] == kind]
 
 
+def test_only_a_standby_has_a_follower(tmp_path: Path) -> None:
+    assert len(find("Deployment", {}, tmp_path)) == 1
+    bucket = [{"secretRef": {"name": "bucket"}}]
+    values: Object = {
+        "standby": {"store": "s3://acme/catena", "args": ["--max-lag=5m"]},
+        "cli": {"enabled": False},
+        "tls": {"certManager": {"enabled": True}},
+        "envFrom": bucket,
+    }
+    (deployment,) = find("Deployment", values, tmp_path)
+    pod = deployment["spec"]["template"]["spec"]
+    (follower,) = pod["containers"]
+    assert " ".join(follower["command"][1:]) == (
+        "standby follow s3://acme/catena --stay --max-lag=5m"
+    )
+    assert follower["envFrom"] == bucket
+    assert {"name": "CATENA_KEY_FILE", "value": "/etc/catena-tls/admin-root.key"} in follower["env"]
+    assert pod["restartPolicy"] == "Always"
+    assert "terminationGracePeriodSeconds" not in pod
+
+
 def first_hook(values: Object, directory: Path) -> Object:
     jobs = find("Job", values, directory)
     (job,) = (job for job in jobs if job["metadata"]["name"].endswith("-pre-resize"))

@@ -1,6 +1,6 @@
 {{/*
 Names, labels and addresses. A template that takes a list gets the root context first, and then the
-component: `master`, `node`, `cli`, `ready` or `resize`.
+component: `master`, `node`, `cli`, `standby`, `ready` or `resize`.
 */}}
 
 {{/*

@@ -120,7 +120,9 @@ not exist yet, so that adding a pod does not restart the others.
 {{- define "catena.cliPod" -}}
 {{- $ := first . -}}
 {{- $component := initial . -}}
-{{- $isHook := ne (last $component) "cli" -}}
+{{- $isFollower := eq (last $component) "standby" -}}
+{{- $isHook := has (last $component) (list "cli" "standby") | not -}}
+{{- $values := $isFollower | ternary $.Values.standby $.Values.cli -}}
 {{- $readOnly := or $isHook $.Values.cli.emptyDir false -}}
 {{- $nodes := include "catena.addresses" (list $ "node" (min 3 $.Values.nodes.count)) -}}
 {{- $masters := include "catena.addresses" (list $ "master" (min 3 $.Values.masters.count)) -}}
@@ -130,10 +132,12 @@ metadata:
 spec:
   {{- include "catena.pod" (list $ $.Values.cli) | nindent 2 }}
   restartPolicy: {{ $isHook | ternary "Never" "Always" }}
+  {{- if not $isFollower }}
   # Process 1 ignores SIGTERM unless it has a handler, and these have nothing to finish.
   terminationGracePeriodSeconds: 1
+  {{- end }}
   containers:
-    - {{ include "catena.container" (list $ $readOnly $.Values.cli) | indent 6 | trim }}
+    - {{ include "catena.container" (list $ $readOnly $values) | indent 6 | trim }}
       command: {{ toJson (last .) }}
       workingDir: {{ $isHook | ternary "/etc/catena" "/tmp" }}
       env:
