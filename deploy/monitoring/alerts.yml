@@ -33,7 +33,10 @@ groups:
 
       # The alarms that are left out have their own alerts.
       - alert: CatenaNodeAlarm
-        expr: catena_open_alarms{alarm!~"DISK_LOW|DISK_FULL|BACKUP_STALE|TRANSACTION_BLOCKED"} > 0
+        expr: >-
+          catena_open_alarms{
+            alarm!~"DISK_LOW|DISK_FULL|BACKUP_STALE|TRANSACTION_BLOCKED|STANDBY_LAG|CLUSTER_FENCED"
+          } > 0
         for: 1m
         labels:
           severity: warning
@@ -274,10 +277,35 @@ groups:
             Read the node's log for the error. Check that the backup store is reachable, has
             space and accepts the node's credentials.
 
+  - name: catena-standby
+    rules:
+      # The threshold is the follower's `--max-lag`.
+      - alert: CatenaStandbyBehind
+        expr: max by (cluster) (catena_open_alarms{alarm="STANDBY_LAG"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The standby {{ $labels.cluster }} is too far behind its primary.
+          action: >-
+            Run `catena status` on the standby for its lag and the reason. Check that `catena
+            standby follow` runs, and that the primary's backup is current.
+
+      - alert: CatenaClusterFenced
+        expr: max by (cluster) (catena_open_alarms{alarm="CLUSTER_FENCED"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.cluster }} refuses writes, because its standby was promoted."
+          action: >-
+            Send the clients to the promoted cluster. Only if no client writes there, lift the
+            fence with `catena standby resume`.
+
   - name: catena-etcd
     rules:
+      # A standby serves no clients.
       - alert: CatenaEtcdNotServing
-        expr: catena_etcd_ready == 0
+        expr: catena_etcd_ready == 0 unless on (cluster) catena_standby_lag_seconds
         for: 5m
         labels:
           severity: critical

@@ -75,6 +75,10 @@ tests:
         values: 0x6
       - series: catena_open_alarms{instance="b", alarm="DISK_LOW"}
         values: 1x6
+      - series: catena_open_alarms{instance="b", alarm="STANDBY_LAG"}
+        values: 1x6
+      - series: catena_open_alarms{instance="b", alarm="CLUSTER_FENCED"}
+        values: 1x6
     alert_rule_test:
       - {alertname: CatenaNodeAlarm, eval_time: 1m, exp_alerts: []}
     promql_expr_test:
@@ -470,6 +474,44 @@ tests:
         exp_samples:
           - {labels: '{instance="a"}', value: 1}
 
+  - name: CatenaStandbyBehind
+    interval: 1m
+    input_series:
+      - series: catena_open_alarms{cluster="a", instance="a1", alarm="STANDBY_LAG"}
+        values: 0 1x8
+      - series: catena_open_alarms{cluster="a", instance="a2", alarm="STANDBY_LAG"}
+        values: 0x9
+      - series: catena_open_alarms{cluster="b", instance="b1", alarm="DISK_LOW"}
+        values: 1x9
+    alert_rule_test:
+      - {alertname: CatenaStandbyBehind, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaStandbyBehind", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+
+  - name: CatenaClusterFenced
+    interval: 1m
+    input_series:
+      - series: catena_open_alarms{cluster="a", instance="a1", alarm="CLUSTER_FENCED"}
+        values: 0 1x8
+      - series: catena_open_alarms{cluster="a", instance="a2", alarm="CLUSTER_FENCED"}
+        values: 0x9
+      - series: catena_open_alarms{cluster="b", instance="b1", alarm="DISK_LOW"}
+        values: 1x9
+    alert_rule_test:
+      - {alertname: CatenaClusterFenced, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaClusterFenced", alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+
   - name: CatenaEtcdNotServing
     interval: 1m
     input_series:
@@ -477,6 +519,10 @@ tests:
         values: 1 0x9
       - series: catena_etcd_ready{instance="b"}
         values: 1 0 1x8
+      - series: catena_etcd_ready{cluster="standby", instance="c"}
+        values: 0x10
+      - series: catena_standby_lag_seconds{cluster="standby", instance="d"}
+        values: 2x10
     alert_rule_test:
       - {alertname: CatenaEtcdNotServing, eval_time: 5m, exp_alerts: []}
     promql_expr_test:

@@ -185,6 +185,8 @@ fn every_query_of_the_dashboard_and_metric_of_the_rules_has_data_in_a_secured_cl
     let both = shipped("alerts.yml") + &shipped("dashboard.json");
     let is_metric = |word: &&str| word.starts_with("catena_") || word.starts_with("process_");
     missing.extend(words(&both).filter(is_metric).map(str::to_owned));
+    // Only a standby has this metric.
+    missing.retain(|query| !query.contains("catena_standby_lag_seconds"));
     prometheus.wait_for("sum(up) == 3");
     let has_all = poll_until(|| {
         run("bench --workload mix --clients 4 --keys 100 --seconds 2").ended(0);
