@@ -6,7 +6,7 @@ import { conditionOf, isSilent, lacksLeader } from "./problems.js";
 import { badge, problemsFirst, symbol, toneOf } from "./widgets.js";
 
 /** @import { Feed } from "./feed.js" */
-/** @import { State } from "./types.js" */
+/** @import { Standby, State } from "./types.js" */
 /** @import { Tone } from "./widgets.js" */
 
 /** The longest that a collection takes, even with hung processes. */
@@ -94,6 +94,7 @@ export function showSummary(state) {
     tile("Masters", toneOf(controlPlane), responding, masters, `${controlPlane}, ${leader}`),
     alarmsTile(state),
     backupTile(state.backup),
+    state.standby ? standbyTile(state.standby) : null,
   );
 }
 
@@ -119,6 +120,26 @@ function backupTile({ state, age_ms: ageMs, why }) {
   if (ageMs === null) return tile("Backup", tone, state, "", why);
   const age = duration(Math.ceil(ageMs / 1000) * 1000);
   return tile("Backup", tone, age, "old", why || "every shard can be restored up to then");
+}
+
+/** @param {Standby} standby */
+function standbyTile({ mode, cut_ms: cutMs, lag_ms: lagMs, is_late: isLate, fenced, why }) {
+  if (mode === "open") return null;
+  if (fenced) return tile("Primary", "bad", "fenced", "", why || "its standby was promoted");
+  if (mode === "read_only") {
+    return tile("Primary", "warn", "read-only", "", why || "handed over to its standby");
+  }
+  if (lagMs === null) {
+    return tile("Standby", "unknown", "unknown", "", why || "no node reports the lag");
+  }
+  const lag = duration(Math.ceil(lagMs / 1000) * 1000);
+  if (cutMs === null) {
+    const note = why || "a promotion needs the backup store";
+    return tile("Standby", isLate ? "bad" : "busy", "loading", `for ${lag}`, note);
+  }
+  const toneInTime = why ? "warn" : "ok";
+  const note = why || `has the primary's state of ${time(cutMs)}`;
+  return tile("Standby", isLate ? "bad" : toneInTime, lag, "behind", note);
 }
 
 /**

@@ -34,6 +34,8 @@ export interface State extends Collection {
     age_ms: number | null;
     why: string;
   };
+  /** Absent in an ordinary cluster. */
+  standby?: Standby;
   /** The results of `catena why`, by subject. */
   explanations: Record<string, Explanation>;
   /** Newest first. */
@@ -46,6 +48,18 @@ export interface State extends Collection {
   details_failure: string | null;
   /** Oldest first. */
   samples: Sample[];
+}
+
+export interface Standby {
+  /** `read_only` is a primary that was handed over or fenced, and `open` a promoted standby. */
+  mode: "standby" | "read_only" | "open";
+  /** The time of the primary's state. Null while a full copy is loaded, or if it is unknown. */
+  cut_ms: number | null;
+  /** Null if no node reports it. */
+  lag_ms: number | null;
+  is_late: boolean;
+  fenced: boolean;
+  why: string;
 }
 
 export interface Master {
