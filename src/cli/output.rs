@@ -289,6 +289,7 @@ mod tests {
     fn control_characters_are_escaped() {
         assert_eq!(printable(b"a\n\x1b\xffb"), "a\\n\\u{1b}\\xffb");
         assert_eq!(printable(br"a\nb"), r"a\\nb");
+        assert_eq!(printable("é\u{202e}".as_bytes()), r"é\u{202e}");
     }
 
     #[test]

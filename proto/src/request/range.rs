@@ -75,14 +75,15 @@ pub fn covers(ranges: &[KeyRange], key: &[u8], is_prefix: bool) -> bool {
     ranges.any(|range| range.contains(key) && (!is_prefix || has_rest(range)))
 }
 
-/// Formats a key for a table or a message. Escapes invalid UTF-8, control characters and
-/// backslashes.
+/// Formats a key for a table or a message. Escapes invalid UTF-8, backslashes, control characters,
+/// and the direction marks that would reorder the text around it.
 #[must_use]
 pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_control() || c == '\\' {
+            let is_mark = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+            if c.is_control() || is_mark || c == '\\' {
                 text.extend(c.escape_default());
             } else {
                 text.push(c);
