@@ -23,7 +23,7 @@ use catena_proto::limits::PIPE_FRAME_REQUESTS_MAX;
 use catena_proto::message::{Body, Message as ChainMessage};
 use catena_proto::record::{Group, decode_outcome};
 use catena_proto::report::NodeFrame;
-use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall};
+use catena_proto::restore::{LoadRowsCall, MirrorRowsCall, RaiseVersionsCall};
 use catena_proto::settings::SETTINGS;
 use catena_proto::watch::{WatchBatch, WatchCall};
 use catena_proto::{snapshot, wire};
@@ -207,6 +207,7 @@ pub fn unary(data: &[u8]) {
     write::<wire::BatchRequest>(data);
     read::<BatchCall, wire::BatchRequest>(data);
     read::<LoadRowsCall, wire::LoadRowsRequest>(data);
+    read::<MirrorRowsCall, wire::MirrorRowsRequest>(data);
     read::<RaiseVersionsCall, wire::RaiseVersionsRequest>(data);
     read::<GetCall, wire::GetRequest>(data);
     read::<GetResponse, wire::GetResponse>(data);

@@ -325,6 +325,9 @@ pub struct ClusterConfig {
     /// Absent until a quota is set.
     #[prost(message, optional, tag = "17")]
     pub quotas: ::core::option::Option<QuotaTable>,
+    /// Absent until the cluster has been a standby, or was stopped for one.
+    #[prost(message, optional, tag = "18")]
+    pub standby: ::core::option::Option<StandbyConfig>,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -334,6 +337,40 @@ impl ::prost::Name for ClusterConfig {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ClusterConfig".into()
+    }
+}
+/// The part of a cluster in a pair of primary and standby. Times are Unix milliseconds, or 0.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbyConfig {
+    /// The configuration version at which this last changed.
+    #[prost(message, optional, tag = "1")]
+    pub changed_at: ::core::option::Option<ConfigPosition>,
+    #[prost(enumeration = "ClusterMode", tag = "2")]
+    pub mode: i32,
+    /// The time at which the cluster entered the mode.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+    /// The cluster that this one follows, or followed until its promotion: 16 bytes, or empty.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub primary_id: ::prost::bytes::Bytes,
+    /// The time of the primary's state with which the cluster was promoted.
+    #[prost(uint64, tag = "5")]
+    pub cut_ms: u64,
+    /// In a read-only cluster, a time by which its last write was acknowledged, once that is known.
+    #[prost(uint64, tag = "6")]
+    pub last_write_ms: u64,
+    /// The time of the newest fence in the backup store that an admin has lifted.
+    #[prost(uint64, tag = "7")]
+    pub lifted_fence_ms: u64,
+}
+impl ::prost::Name for StandbyConfig {
+    const NAME: &'static str = "StandbyConfig";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.StandbyConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.StandbyConfig".into()
     }
 }
 /// The limits on the size of key prefixes and on the rates of users.
@@ -587,7 +624,7 @@ impl ::prost::Name for ShardParent {
 pub struct DeltaItem {
     #[prost(
         oneof = "delta_item::Item",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
     )]
     pub item: ::core::option::Option<delta_item::Item>,
 }
@@ -636,6 +673,8 @@ pub mod delta_item {
         LostMembers(super::LostMembers),
         #[prost(message, tag = "16")]
         Quotas(super::QuotaTable),
+        #[prost(message, tag = "17")]
+        Standby(super::StandbyConfig),
     }
 }
 impl ::prost::Name for DeltaItem {
@@ -699,6 +738,39 @@ impl ChainPhase {
             "CHAIN_PHASE_UNSPECIFIED" => Some(Self::Unspecified),
             "CHAIN_PHASE_CREATING" => Some(Self::Creating),
             "CHAIN_PHASE_SERVING" => Some(Self::Serving),
+            _ => None,
+        }
+    }
+}
+/// The requests of clients that a cluster serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClusterMode {
+    /// All.
+    Open = 0,
+    /// None: the cluster follows the backup of a primary.
+    Standby = 1,
+    /// Only reads, so that a standby can take over.
+    ReadOnly = 2,
+}
+impl ClusterMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Open => "CLUSTER_MODE_OPEN",
+            Self::Standby => "CLUSTER_MODE_STANDBY",
+            Self::ReadOnly => "CLUSTER_MODE_READ_ONLY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CLUSTER_MODE_OPEN" => Some(Self::Open),
+            "CLUSTER_MODE_STANDBY" => Some(Self::Standby),
+            "CLUSTER_MODE_READ_ONLY" => Some(Self::ReadOnly),
             _ => None,
         }
     }
@@ -2269,6 +2341,10 @@ pub struct RaiseVersionsRequest {
     /// shard has been split since, the call fails with `WRONG_CHAIN`, since the new shard may be lower.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub end_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// In a standby, the time by which the skip shortens all TTLs of the shard. Ignored in any other
+    /// cluster.
+    #[prost(uint64, tag = "5")]
+    pub elapsed_ms: u64,
 }
 impl ::prost::Name for RaiseVersionsRequest {
     const NAME: &'static str = "RaiseVersionsRequest";
@@ -2278,6 +2354,31 @@ impl ::prost::Name for RaiseVersionsRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.RaiseVersionsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MirrorRowsRequest {
+    /// Optional.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    /// Without it, a retry can replace the rows of a later request.
+    #[prost(message, optional, tag = "2")]
+    pub session: ::core::option::Option<SessionRef>,
+    /// As in `LoadRowsRequest`. A row with the version 0 is deleted.
+    #[prost(message, repeated, tag = "3")]
+    pub rows: ::prost::alloc::vec::Vec<RestoredRow>,
+    /// The request is refused once the shard's log has reached this position.
+    #[prost(uint64, tag = "4")]
+    pub limit: u64,
+}
+impl ::prost::Name for MirrorRowsRequest {
+    const NAME: &'static str = "MirrorRowsRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.MirrorRowsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.MirrorRowsRequest".into()
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2608,6 +2709,9 @@ pub enum RefusalDetail {
     OverQuota = 4,
     /// WRONG_CHAIN or NOT_READY, while the shard is being merged. Retry without backoff.
     Merging = 5,
+    /// READ_ONLY, because the cluster is a standby, which refuses reads too, or has been stopped for
+    /// one. Use the other cluster.
+    NotPrimary = 6,
 }
 impl RefusalDetail {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2622,6 +2726,7 @@ impl RefusalDetail {
             Self::OverRate => "REFUSAL_DETAIL_OVER_RATE",
             Self::OverQuota => "REFUSAL_DETAIL_OVER_QUOTA",
             Self::Merging => "REFUSAL_DETAIL_MERGING",
+            Self::NotPrimary => "REFUSAL_DETAIL_NOT_PRIMARY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2633,6 +2738,7 @@ impl RefusalDetail {
             "REFUSAL_DETAIL_OVER_RATE" => Some(Self::OverRate),
             "REFUSAL_DETAIL_OVER_QUOTA" => Some(Self::OverQuota),
             "REFUSAL_DETAIL_MERGING" => Some(Self::Merging),
+            "REFUSAL_DETAIL_NOT_PRIMARY" => Some(Self::NotPrimary),
             _ => None,
         }
     }
@@ -4490,7 +4596,7 @@ pub mod restore_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Loads rows from a backup into a running cluster. Only an admin may call it. A shard's head serves
-    /// it, and any other node returns WRONG_CHAIN with the route. Both methods return the outcome
+    /// it, and any other node returns WRONG_CHAIN with the route. Each method returns the outcome
     /// WRITTEN once the change is committed.
     #[derive(Debug, Clone)]
     pub struct RestoreClient<T> {
@@ -4607,6 +4713,28 @@ pub mod restore_client {
                 .insert(GrpcMethod::new("catena.v1.Restore", "LoadRows"));
             self.inner.unary(req, path, codec).await
         }
+        /// Replaces and deletes rows of one shard of a standby atomically, for `catena standby`.
+        pub async fn mirror_rows(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MirrorRowsRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Restore/MirrorRows",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Restore", "MirrorRows"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4635,9 +4763,14 @@ pub mod restore_server {
             &self,
             request: tonic::Request<super::LoadRowsRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Replaces and deletes rows of one shard of a standby atomically, for `catena standby`.
+        async fn mirror_rows(
+            &self,
+            request: tonic::Request<super::MirrorRowsRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
     }
     /// Loads rows from a backup into a running cluster. Only an admin may call it. A shard's head serves
-    /// it, and any other node returns WRONG_CHAIN with the route. Both methods return the outcome
+    /// it, and any other node returns WRONG_CHAIN with the route. Each method returns the outcome
     /// WRITTEN once the change is committed.
     #[derive(Debug)]
     pub struct RestoreServer<T> {
@@ -4788,6 +4921,51 @@ pub mod restore_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LoadRowsSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Restore/MirrorRows" => {
+                    #[allow(non_camel_case_types)]
+                    struct MirrorRowsSvc<T: Restore>(pub Arc<T>);
+                    impl<
+                        T: Restore,
+                    > tonic::server::UnaryService<super::MirrorRowsRequest>
+                    for MirrorRowsSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MirrorRowsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Restore>::mirror_rows(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MirrorRowsSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -11201,6 +11379,15 @@ pub struct NodeStatusResponse {
     /// The levels that the node supports. Absent before catena 0.7.
     #[prost(message, optional, tag = "17")]
     pub speaks: ::core::option::Option<Speaks>,
+    /// The node's wall clock, in Unix milliseconds; 0 before catena 0.7.
+    #[prost(uint64, tag = "18")]
+    pub now_ms: u64,
+    /// Absent unless the cluster is a standby, and the node has the row with its progress.
+    #[prost(message, optional, tag = "19")]
+    pub standby: ::core::option::Option<StandbyProgress>,
+    /// The Unix time of the fence for which the node refuses writes; 0 if there is none.
+    #[prost(uint64, tag = "20")]
+    pub fence_ms: u64,
 }
 impl ::prost::Name for NodeStatusResponse {
     const NAME: &'static str = "NodeStatusResponse";
@@ -11210,6 +11397,33 @@ impl ::prost::Name for NodeStatusResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.NodeStatusResponse".into()
+    }
+}
+/// The progress of a standby, as a member of the chain that stores it last read it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbyProgress {
+    /// The Unix time of the primary's state that a promotion has without the backup store; 0 while the
+    /// standby loads a full copy.
+    #[prost(uint64, tag = "1")]
+    pub cut_ms: u64,
+    /// The time since then, or else since the load began.
+    #[prost(uint64, tag = "2")]
+    pub lag_ms: u64,
+    /// The reason why the standby does not advance; empty if none is known.
+    #[prost(string, tag = "3")]
+    pub why: ::prost::alloc::string::String,
+    /// True if the lag raises the alarm STANDBY_LAG.
+    #[prost(bool, tag = "4")]
+    pub is_late: bool,
+}
+impl ::prost::Name for StandbyProgress {
+    const NAME: &'static str = "StandbyProgress";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.StandbyProgress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.StandbyProgress".into()
     }
 }
 /// The state of a node's continuous backup.
@@ -11443,6 +11657,9 @@ pub struct ReplicaStatus {
     /// now, or has not known it since the process started.
     #[prost(uint64, tag = "17")]
     pub lag_ms: u64,
+    /// True if the replica refuses writes for a standby, and has no transaction left to finish.
+    #[prost(bool, tag = "18")]
+    pub has_stopped_writes: bool,
 }
 impl ::prost::Name for ReplicaStatus {
     const NAME: &'static str = "ReplicaStatus";
@@ -22265,6 +22482,336 @@ pub mod audit_log_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.AuditLog";
     impl<T> tonic::server::NamedService for AuditLogServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetStandbyRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The request is refused unless `changed_at` is the cluster's. The masters set `since_ms`.
+    #[prost(message, optional, tag = "2")]
+    pub standby: ::core::option::Option<StandbyConfig>,
+}
+impl ::prost::Name for SetStandbyRequest {
+    const NAME: &'static str = "SetStandbyRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SetStandbyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SetStandbyRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetStandbyResponse {
+    #[prost(message, optional, tag = "1")]
+    pub standby: ::core::option::Option<StandbyConfig>,
+}
+impl ::prost::Name for SetStandbyResponse {
+    const NAME: &'static str = "SetStandbyResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SetStandbyResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SetStandbyResponse".into()
+    }
+}
+/// Generated client implementations.
+pub mod standby_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Masters serve it, with the errors of `Admin`; those before 0.7 return UNIMPLEMENTED. It is one
+    /// step of the commands `catena standby`, and is not safe on its own.
+    #[derive(Debug, Clone)]
+    pub struct StandbyClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> StandbyClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StandbyClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StandbyClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Replaces the cluster's `StandbyConfig`.
+        pub async fn set_standby(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetStandbyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Standby/SetStandby",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Standby", "SetStandby"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod standby_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StandbyServer.
+    #[async_trait]
+    pub trait Standby: std::marker::Send + std::marker::Sync + 'static {
+        /// Replaces the cluster's `StandbyConfig`.
+        async fn set_standby(
+            &self,
+            request: tonic::Request<super::SetStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetStandbyResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Masters serve it, with the errors of `Admin`; those before 0.7 return UNIMPLEMENTED. It is one
+    /// step of the commands `catena standby`, and is not safe on its own.
+    #[derive(Debug)]
+    pub struct StandbyServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StandbyServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StandbyServer<T>
+    where
+        T: Standby,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Standby/SetStandby" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetStandbySvc<T: Standby>(pub Arc<T>);
+                    impl<
+                        T: Standby,
+                    > tonic::server::UnaryService<super::SetStandbyRequest>
+                    for SetStandbySvc<T> {
+                        type Response = super::SetStandbyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetStandbyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Standby>::set_standby(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetStandbySvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for StandbyServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Standby";
+    impl<T> tonic::server::NamedService for StandbyServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -141,6 +141,9 @@ pub enum Detail {
     /// [`Reason::WrongChain`] or [`Reason::NotReady`], while the shard is being merged. That takes a
     /// few commits, so a retry needs no backoff and no budget.
     Merging,
+    /// [`Reason::ReadOnly`], because the cluster is a standby, which refuses reads too, or has been
+    /// stopped for one.
+    NotPrimary,
 }
 
 /// The error response to a data plane request.
@@ -210,6 +213,7 @@ impl Refusal {
             Some(Detail::OverRate) => (wire::RefusalDetail::OverRate, Bytes::new()),
             Some(Detail::OverQuota(prefix)) => (wire::RefusalDetail::OverQuota, prefix.clone()),
             Some(Detail::Merging) => (wire::RefusalDetail::Merging, Bytes::new()),
+            Some(Detail::NotPrimary) => (wire::RefusalDetail::NotPrimary, Bytes::new()),
         }
     }
 
@@ -223,6 +227,7 @@ impl Refusal {
             wire::RefusalDetail::OverRate => Some(Detail::OverRate),
             wire::RefusalDetail::OverQuota => Some(Detail::OverQuota(prefix)),
             wire::RefusalDetail::Merging => Some(Detail::Merging),
+            wire::RefusalDetail::NotPrimary => Some(Detail::NotPrimary),
         });
         self.detail = detail.map(Box::new);
         self

@@ -21,7 +21,8 @@ pub mod time;
 
 pub use self::cluster::{
     alarm_subject, audit, config, floor, keep_together, level, load, merge, node_quotas, quota,
-    reachability, redirect, replica_data, report, settings, snapshot, split_policy, stats, stop,
+    reachability, redirect, replica_data, report, settings, snapshot, split_policy, standby, stats,
+    stop,
 };
 pub use crate::replication::{message, packed_rows, record, repair, restore, salvage, transaction};
 pub use crate::request::{

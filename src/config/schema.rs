@@ -79,6 +79,7 @@ server_files! {
         tls_key: PathBuf,
         tls_ca: PathBuf,
         tls_user_ca: PathBuf,
+        tls_users_of: Scalar,
         tls_server_cert: PathBuf,
         tls_server_key: PathBuf,
         tls_expiry_warning: Scalar,

@@ -92,6 +92,7 @@ pub(super) fn prepare(
             own: dir.files_of(&first_master),
             ca: dir.ca().cert,
             user_ca: None,
+            users_of: None,
             server: None,
         }),
         ..SecurityConfig::default()

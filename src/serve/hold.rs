@@ -1,5 +1,5 @@
 //! Decides when the listeners for Redis and etcd clients refuse connections: while the node is cut
-//! off, and while a restore loads the cluster.
+//! off, while a restore loads the cluster, and in a standby.
 //!
 //! Such clients reconnect by themselves as soon as a new cluster has the old one's address. During a
 //! restore they would take missing keys for deleted ones, and their writes would replace the backup's.
@@ -24,6 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) async fn follow(
     cluster: &LocalCluster,
     mut is_cut_off: watch::Receiver<bool>,
+    mut is_standby: watch::Receiver<bool>,
 ) -> watch::Receiver<bool> {
     let (restoring, mut is_restoring) = watch::channel(false);
     let cluster = cluster.clone();
@@ -35,14 +36,18 @@ pub(super) async fn follow(
         }
     });
     let _ = timeout(FIRST_READ_TIMEOUT, is_restoring.changed()).await;
-    let (held, is_held) = watch::channel(*is_cut_off.borrow() || *is_restoring.borrow());
+    let reasons = [&is_cut_off, &is_restoring, &is_standby];
+    let (held, is_held) = watch::channel(reasons.iter().any(|reason| *reason.borrow()));
     tokio::spawn(async move {
         loop {
-            let now = *is_cut_off.borrow_and_update() | *is_restoring.borrow_and_update();
+            let now = *is_cut_off.borrow_and_update()
+                | *is_restoring.borrow_and_update()
+                | *is_standby.borrow_and_update();
             held.send_if_modified(|held| std::mem::replace(held, now) != now);
             tokio::select! {
                 Ok(()) = is_cut_off.changed() => {}
                 Ok(()) = is_restoring.changed() => {}
+                Ok(()) = is_standby.changed() => {}
                 else => return,
             }
         }

@@ -90,7 +90,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     cluster.rates.connect(node.quotas());
     let mut is_held = node.is_cut_off();
     if resp.is_some() || etcd.is_some() {
-        is_held = super::hold::follow(&cluster, is_held).await;
+        is_held = super::hold::follow(&cluster, is_held, node.is_standby()).await;
     }
     let resp = resp.map(|bound| bound.start(is_held.clone(), &node));
     let etcd = etcd.map(|bound| bound.start(is_held, &node));

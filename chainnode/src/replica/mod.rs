@@ -48,6 +48,7 @@ use catena_proto::config::{ChainConfig, ChainPhase, Member, Role};
 use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::message::{Body, Message, Shortage};
+use catena_proto::standby::ClusterMode;
 use catena_proto::time::Mono;
 
 use self::condition::Condition;
@@ -177,6 +178,10 @@ impl Replica {
     /// Handles one input, makes all progress that it allows, and appends the resulting actions to
     /// `out`.
     pub fn step(&mut self, now: Mono, input: Input, out: &mut Outputs) {
+        // X2: no client of a standby or of its former primary can renew a TTL.
+        if self.settings.mode != ClusterMode::Open && !self.has_mutant(Mutant::StandbyExpires) {
+            self.clock.hold(now);
+        }
         match input {
             Input::Config(chain) => self.on_config(now, chain, out),
             Input::Learn(on) => self.links.on_learn(on, &self.config),
@@ -594,6 +599,7 @@ struct Writer<'a> {
     uncommitted_bytes: usize,
     eviction: Eviction,
     full_value_max: usize,
+    mode: ClusterMode,
     has_unlogged_split: bool,
     is_draining: bool,
     shard: ShardId,
@@ -639,6 +645,7 @@ impl Replica {
             }),
             eviction: self.eviction(),
             full_value_max: self.full_value_max(),
+            mode: self.settings.mode,
             has_unlogged_split: self.has_unlogged_split(),
             is_draining: self.is_draining(),
             shard: self.id.shard,
@@ -663,6 +670,7 @@ impl Replica {
                 "S1, J2: only a head that serves logs the records of requests",
             );
             self.clock.tick(now);
+            self.clock.observe(batch.at);
         }
         self.append_batch(batch, out);
     }

@@ -87,6 +87,12 @@ catena_proto::named! {
         RestoreOverwrites = "restore-overwrites",
         /// V3: the head of a recovered chain does not skip to its version target.
         VersionTargetIgnored = "version-target-ignored",
+        /// V4: a standby writes the rows of a follower that another one has replaced.
+        MirrorIgnoresLimit = "mirror-ignores-limit",
+        /// V5: a cluster that has been stopped for its standby accepts writes.
+        FormerPrimaryWrites = "former-primary-writes",
+        /// X2: log time runs in a standby.
+        StandbyExpires = "standby-expires",
         /// P2: the parent of a split accepts writes for the keys of the child.
         WriteForWrongHalf = "write-for-wrong-half",
         /// P2, R3: the epoch of a split does not wait for leases on the whole range.

@@ -19,7 +19,7 @@ use catena_proto::limits;
 use catena_proto::message::{SessionState, SlotState};
 use catena_proto::op::{Command, RequestId, WriteOp};
 use catena_proto::record::{Header, SessionChange};
-use catena_proto::restore::RestoredRow;
+use catena_proto::restore::{Mirror, MirroredRow, RestoredRow};
 use catena_proto::turn::GrantRequest;
 
 use super::write::record_batch::Appender;
@@ -527,6 +527,9 @@ impl Submission {
             }
             Command::LoadRows(rows) => {
                 fixed + size_of_val(&rows[..]) + rows.iter().map(RestoredRow::bytes).sum::<usize>()
+            }
+            Command::MirrorRows(Mirror { rows, .. }) => {
+                fixed + size_of_val(&rows[..]) + rows.iter().map(MirroredRow::bytes).sum::<usize>()
             }
             Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => fixed,
         }

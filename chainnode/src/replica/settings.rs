@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use catena_proto::limits;
+use catena_proto::standby::ClusterMode;
 
 use super::epoch::lease::Activity;
 
@@ -17,6 +18,8 @@ pub struct ReplicaSettings {
     /// Longest value that the head logs in full after an append, in bytes. Longer values are logged
     /// as deltas.
     pub whole_bytes: usize,
+    /// The mode of the node. In any but the open one, log time stands still (X2).
+    pub mode: ClusterMode,
 }
 
 /// Maximum factor by which an idle chain lengthens its leases, which never exceed `L_max`.
@@ -65,6 +68,7 @@ mod tests {
                 lease_ms,
                 round_ms,
                 whole_bytes: 0,
+                mode: ClusterMode::Open,
             };
             [Busy, Quiet, Idle].map(|activity| {
                 let every = settings.round_every(activity).as_millis();

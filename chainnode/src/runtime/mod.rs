@@ -50,6 +50,7 @@ pub(crate) mod node;
 pub(crate) mod peer;
 pub(crate) mod read;
 pub(crate) mod server;
+mod standby;
 pub(crate) mod state;
 pub(crate) mod storage;
 

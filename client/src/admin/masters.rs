@@ -9,6 +9,7 @@ use catena_proto::wire;
 use catena_proto::wire::copies_client::CopiesClient;
 use catena_proto::wire::quotas_client::QuotasClient;
 use catena_proto::wire::scaling_client::ScalingClient;
+use catena_proto::wire::standby_client::StandbyClient;
 use catena_proto::wire::stop_request::Process;
 use catena_proto::wire::stops_client::StopsClient;
 use tonic::Streaming;
@@ -396,6 +397,26 @@ impl Masters {
             quotas.change_quota(request.clone()).await
         })
         .await
+    }
+
+    /// Replaces the cluster's mode, as one step of `catena standby`. Returns the stored value.
+    ///
+    /// # Errors
+    /// As [`Masters::change_chain`].
+    #[doc(hidden)]
+    pub async fn set_standby(
+        &self,
+        standby: wire::StandbyConfig,
+        timeout: Duration,
+    ) -> Result<Option<wire::StandbyConfig>, Error> {
+        let request = wire::SetStandbyRequest {
+            cluster_id: self.cluster.clone(),
+            standby: Some(standby),
+        };
+        let call = self.call_leader(StandbyClient::new, timeout, true, async |mut service| {
+            service.set_standby(request.clone()).await
+        });
+        Ok(call.await?.standby)
     }
 
     /// Returns all quotas, and their use as the nodes have last reported it.

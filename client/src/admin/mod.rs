@@ -50,7 +50,7 @@ pub use self::process::{ProcessStatus, node_status_at, status_at};
 pub use self::status::{
     Alarm, BackupState, BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState,
     DiskState, FloorSummary, LearnerSummary, MasterSummary, MemberRole, MemberSummary, NodeSummary,
-    StopSummary, StopVerdict,
+    StandbySummary, StopSummary, StopVerdict,
 };
 pub use self::wait::{ChainGoal, ChangeCanceled, MastersGoal, Progress};
 use crate::error::located;

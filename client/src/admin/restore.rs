@@ -13,7 +13,9 @@ use catena_proto::errors::Reason;
 use catena_proto::ids::{Seq, SessionId};
 use catena_proto::limits::{BATCH_OPS_MAX, GROUP_BYTES_TARGET, UNARY_BYTES_MAX};
 use catena_proto::op::RequestId;
-use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall, check_rows};
+use catena_proto::restore::{
+    LoadRowsCall, Mirror, MirrorRowsCall, MirroredRow, Raise, RaiseVersionsCall, check_rows,
+};
 use catena_proto::wire::CloseSessionRequest;
 use catena_proto::wire::restore_client::RestoreClient;
 use futures::TryFutureExt;
@@ -47,9 +49,18 @@ pub async fn raise_versions(client: &Client, floor: Seq) -> Result<(), Error> {
 /// As [`raise_versions`].
 #[doc(hidden)]
 pub async fn raise_versions_in(client: &Client, range: &KeyRange, floor: Seq) -> Result<(), Error> {
+    raise_in(client, range, floor.into()).await
+}
+
+/// Like [`raise_versions_in`], and lets log time pass in a standby.
+///
+/// # Errors
+/// As [`raise_versions`].
+#[doc(hidden)]
+pub async fn raise_in(client: &Client, range: &KeyRange, raise: Raise) -> Result<(), Error> {
     let mut next = Some(range.start.clone());
     while let Some(key) = next.filter(|key| range.contains(key)) {
-        let chain = send(client.shared(), &key, Request::Raise(floor)).await?;
+        let chain = send(client.shared(), &key, Request::Raise(raise)).await?;
         next = chain.range.end.clone();
     }
     Ok(())
@@ -88,6 +99,20 @@ pub async fn load_in(
     Ok(())
 }
 
+/// Replaces and deletes rows of a standby, in the shards whose logs have not reached `limit`. The
+/// keys must strictly ascend.
+///
+/// # Errors
+/// As [`load`]. [`Cause::Invalid`] also if a log has reached `limit`, or the cluster is no standby.
+#[doc(hidden)]
+pub async fn mirror(client: &Client, mut rows: &[MirroredRow], limit: Seq) -> Result<(), Error> {
+    while let Some(first) = rows.first() {
+        let chain = send(client.shared(), &first.key, Request::Mirror(rows, limit)).await?;
+        rows = &rows[first_record(rows, &chain.range).len()..];
+    }
+    Ok(())
+}
+
 /// Returns the client's session with the shard of `key`, if it has one.
 #[doc(hidden)]
 #[must_use]
@@ -109,19 +134,40 @@ pub async fn end_session(client: &Client, key: &Bytes, session: SessionId) -> Re
 
 #[derive(Clone, Copy)]
 enum Request<'a> {
-    Raise(Seq),
+    Raise(Raise),
     /// Loads the [`first_record`] of the rows, in the given session or in any.
     Load(&'a [RestoredRow], Option<SessionId>),
+    /// Writes the [`first_record`] of the rows, with its limit.
+    Mirror(&'a [MirroredRow], Seq),
     End(SessionId),
+}
+
+/// A row of a load or of a standby.
+trait SizedRow {
+    /// Returns the key, and the size of the row in bytes.
+    fn key_and_bytes(&self) -> (&[u8], usize);
+}
+
+impl SizedRow for RestoredRow {
+    fn key_and_bytes(&self) -> (&[u8], usize) {
+        (&self.key, self.bytes())
+    }
+}
+
+impl SizedRow for MirroredRow {
+    fn key_and_bytes(&self) -> (&[u8], usize) {
+        (&self.key, self.bytes())
+    }
 }
 
 /// Returns the first rows that belong to `range` and form one record of moderate size. A larger
 /// first row forms a record of its own.
-fn first_record<'a>(rows: &'a [RestoredRow], range: &KeyRange) -> &'a [RestoredRow] {
+fn first_record<'a, R: SizedRow>(rows: &'a [R], range: &KeyRange) -> &'a [R] {
     let mut bytes = 0;
     let fitting = rows.iter().take(BATCH_OPS_MAX).take_while(|row| {
-        bytes += row.bytes();
-        bytes <= GROUP_BYTES_TARGET && range.contains(&row.key)
+        let (key, row_bytes) = row.key_and_bytes();
+        bytes += row_bytes;
+        bytes <= GROUP_BYTES_TARGET && range.contains(key)
     });
     &rows[..fitting.count().max(1).min(rows.len())]
 }
@@ -143,7 +189,7 @@ async fn send(
             continue;
         };
         // Outside a session, a retry would bring back a key that a client has deleted meanwhile.
-        if matches!(request, Request::Load(..)) && guard.is_none() {
+        if matches!(request, Request::Load(..) | Request::Mirror(..)) && guard.is_none() {
             guard = Some(ctx.request_id(&op, chain).await?);
         }
         let id = guard.as_ref().map(|guard| guard.request);
@@ -154,6 +200,9 @@ async fn send(
             }
             Request::Load(rows, session) => {
                 Request::Load(first_record(rows, &chain.range), session)
+            }
+            Request::Mirror(rows, limit) => {
+                Request::Mirror(first_record(rows, &chain.range), limit)
             }
             Request::Raise(_) | Request::End(_) => request,
         };
@@ -193,11 +242,11 @@ async fn attempt(
     let mut service = RestoreClient::new(head.channel()).max_encoding_message_size(UNARY_BYTES_MAX);
     let call = async {
         match request {
-            Request::Raise(floor) => {
+            Request::Raise(raise) => {
                 let call = RaiseVersionsCall {
                     header,
                     shard: chain.shard,
-                    floor,
+                    raise,
                     end_key: Some(chain.range.end.clone().unwrap_or_default()),
                 };
                 service
@@ -212,6 +261,16 @@ async fn attempt(
                     rows: rows.to_vec(),
                 };
                 service.load_rows(timed(call.into(), until)).await.map(drop)
+            }
+            Request::Mirror(rows, limit) => {
+                let rows = rows.to_vec();
+                let call = MirrorRowsCall {
+                    header,
+                    request: id,
+                    mirror: Mirror { rows, limit },
+                };
+                let call = timed(call.into(), until);
+                service.mirror_rows(call).await.map(drop)
             }
             Request::End(session) => {
                 let request = CloseSessionRequest {

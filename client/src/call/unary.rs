@@ -138,7 +138,10 @@ impl ClientContext {
                     "sessions are opened and closed on the pipe",
                 ));
             }
-            Command::RaiseVersions(_) | Command::LoadRows(_) | Command::Turn(_) => {
+            Command::RaiseVersions(_)
+            | Command::LoadRows(_)
+            | Command::MirrorRows(_)
+            | Command::Turn(_) => {
                 return Err(invalid_response(
                     "restores and turns have their own services",
                 ));

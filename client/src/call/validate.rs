@@ -55,9 +55,9 @@ pub(super) fn check_command(command: &Command) -> Result<(&Bytes, usize), Error>
         Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
             "a session command has no routing key".into(),
         ))),
-        Command::RaiseVersions(_) | Command::LoadRows(_) => Err(Error::Failed(Cause::Internal(
-            "a restore command is not a write".into(),
-        ))),
+        Command::RaiseVersions(_) | Command::LoadRows(_) | Command::MirrorRows(_) => Err(
+            Error::Failed(Cause::Internal("a restore command is not a write".into())),
+        ),
         Command::Turn(_) => Err(Error::Failed(Cause::Internal(
             "a turn is not a write".into(),
         ))),

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use catena_proto::access::{AUTHORIZATION_HEADER, Token};
-use catena_proto::call::CLIENT_HEADER;
+use catena_proto::call::{CLIENT_HEADER, FOLLOWER_HEADER};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -53,6 +53,8 @@ pub struct Connector {
     transport: Option<Arc<dyn Transport>>,
     /// The value of [`CLIENT_HEADER`].
     client: Option<HeaderValue>,
+    /// True if calls have [`FOLLOWER_HEADER`].
+    is_follower: bool,
 }
 
 /// The settings of a connector with TLS. A token exists only here, so it cannot be sent without.
@@ -111,6 +113,16 @@ impl Connector {
         Self { client, ..self }
     }
 
+    /// Returns a connector whose clients reach the rows of a standby, if they are admins.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_follower(self) -> Self {
+        Self {
+            is_follower: true,
+            ..self
+        }
+    }
+
     /// Extends a timeout that covers a new connection by the time for its handshake, if it has one.
     pub(crate) const fn with_handshake(&self, timeout: Duration) -> Duration {
         if self.is_tls() {
@@ -124,6 +136,9 @@ impl Connector {
     async fn authenticate(&self, headers: &mut HeaderMap) {
         if let Some(client) = &self.client {
             headers.insert(CLIENT_HEADER, client.clone());
+        }
+        if self.is_follower {
+            headers.insert(FOLLOWER_HEADER, HeaderValue::from_static("1"));
         }
         if let Some(transport) = &self.transport {
             transport.authenticate(headers);

@@ -96,8 +96,9 @@ pub enum Cause {
     #[error("foreign cluster: {0}")]
     ForeignCluster(String),
     /// The chain rejects writes because a member's disk is full or its storage engine refuses them,
-    /// or a prefix is over its quota; see [`Error::exceeded_quota`].
-    #[error("{label}{0}", label = if self.is_over_quota() { "" } else { "read-only: " })]
+    /// or a prefix is over its quota; see [`Error::exceeded_quota`]. A standby refuses every request
+    /// in this way, and its former primary every write; see [`CauseDetail::NotPrimary`].
+    #[error("{label}{0}", label = if self.is_over_quota() || self.is_not_primary() { "" } else { "read-only: " })]
     ReadOnly(Explanation),
     /// No member could meet the bound of a stale read.
     #[error("too stale: {0}")]
@@ -208,6 +209,7 @@ impl Cause {
             Self::CrossShard(_) => "cross_shard",
             Self::ForeignCluster(_) => "foreign_cluster",
             Self::ReadOnly(_) if self.is_over_quota() => "quota_exceeded",
+            Self::ReadOnly(_) if self.is_not_primary() => "not_primary",
             Self::ReadOnly(_) => "read_only",
             Self::TooStale(_) => "too_stale",
             Self::Compacted { .. } => "compacted",
@@ -273,6 +275,9 @@ impl Cause {
             Self::ReadOnly(_) if self.is_over_quota() => {
                 "`catena quota list` shows the use, and `catena quota set PREFIX --bytes SIZE` changes the limit"
             }
+            Self::ReadOnly(_) if self.is_not_primary() => {
+                "use the endpoints of the other cluster; `catena status` shows this one's mode"
+            }
             Self::ReadOnly(_) => {
                 "free space on that node's disk, or delete keys; writes then resume automatically"
             }
@@ -311,6 +316,8 @@ pub enum CauseDetail {
     NoPermit,
     /// [`Cause::Unreachable`], although nodes respond: none knows the chain of the keys.
     NoRoute,
+    /// [`Cause::ReadOnly`], because the cluster is a standby, or has been stopped for one.
+    NotPrimary,
     /// [`Cause::ReadOnly`], because this prefix is over its quota.
     OverQuota(Arc<[u8]>),
     /// [`Cause::Refused`], because TLS, authentication or authorization has failed.
@@ -368,6 +375,7 @@ impl From<&Refusal> for Explanation {
         }
         match refusal.detail.as_deref() {
             Some(Detail::LogFull) => Self::new(CauseDetail::LogFull, text),
+            Some(Detail::NotPrimary) => Self::new(CauseDetail::NotPrimary, text),
             Some(Detail::OverQuota(prefix)) => {
                 Self::new(CauseDetail::OverQuota(prefix[..].into()), text)
             }
@@ -429,6 +437,13 @@ impl Cause {
             CauseDetail::OverQuota(prefix) => Some(Bytes::copy_from_slice(&prefix)),
             _ => None,
         }
+    }
+
+    /// Returns true for [`CauseDetail::NotPrimary`].
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_not_primary(&self) -> bool {
+        matches!(self, Self::ReadOnly(why) if matches!(why.detail, Some(CauseDetail::NotPrimary)))
     }
 
     const fn is_over_quota(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! tail of each chain ──[`ship`]──▶ STORE/CLUSTER/… ──[`read`]──▶ `catena backup restore`
+//!                                                            └──▶ `catena standby follow`
 //! ```
 //!
 //! The backup of a shard is its committed log, plus full copies from which a replay can start.
@@ -10,13 +11,16 @@
 //! lock. `docs/internals/backup.md` describes the format.
 
 mod catalog;
+mod fence;
 mod metadata;
 mod names;
 mod objects;
 pub mod read;
 pub mod ship;
+pub mod standby;
 mod store;
 mod timeline;
 
+pub use self::fence::Fence;
 pub use self::metadata::{Metadata, is_forgotten};
 pub use self::store::{BackupError, BackupStore};

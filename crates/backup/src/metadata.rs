@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use catena_proto::access::AccessTable;
 use catena_proto::config::{ClusterConfig, NodeInfo};
+use catena_proto::conversion::ParseError;
 use catena_proto::ids::ShardId;
 
 use crate::names::ConfigName;
@@ -28,13 +29,16 @@ impl Metadata {
     ) -> Result<(Self, Option<ConfigName>), BackupError> {
         let path = name.path();
         let stored: Config = store.get(&path).await?;
-        let config = ClusterConfig::try_from(stored.cluster.unwrap_or_default());
-        let access = AccessTable::try_from(stored.access.unwrap_or_default());
-        let metadata = Self {
-            config: Arc::new(config.map_err(|why| store.corrupt(&path, why))?),
-            access: Arc::new(access.map_err(|why| store.corrupt(&path, why))?),
-        };
-        Ok((metadata, ConfigName::parse(&stored.previous)))
+        let previous = ConfigName::parse(&stored.previous);
+        let metadata = Self::of_object(stored).map_err(|why| store.corrupt(&path, why))?;
+        Ok((metadata, previous))
+    }
+
+    pub(crate) fn of_object(stored: Config) -> Result<Self, ParseError> {
+        Ok(Self {
+            config: Arc::new(stored.cluster.unwrap_or_default().try_into()?),
+            access: Arc::new(stored.access.unwrap_or_default().try_into()?),
+        })
     }
 
     pub(crate) fn to_object(&self, previous: Option<ConfigName>) -> Config {
@@ -55,7 +59,8 @@ impl Metadata {
     }
 
     /// Returns the newer config and the newer access table of the two.
-    pub(crate) fn newest(&self, other: &Self) -> Self {
+    #[must_use]
+    pub fn newest(&self, other: &Self) -> Self {
         let config = if self.config.position >= other.config.position {
             &self.config
         } else {
@@ -74,7 +79,8 @@ impl Metadata {
 
     /// Returns true if the two differ in nothing that a backup uses. Failovers change only chain
     /// members, and so write no object.
-    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         let (ours, theirs) = (&self.config, &other.config);
         let shards = |config: &ClusterConfig| -> Vec<_> {
             let chains = config.chains.values();
@@ -86,6 +92,7 @@ impl Metadata {
             && ours.settings == theirs.settings
             && ours.split_policy == theirs.split_policy
             && ours.quotas == theirs.quotas
+            && ours.standby == theirs.standby
             && ours.forced_thaw == theirs.forced_thaw
             && disks(ours).eq(disks(theirs))
             && shards(ours) == shards(theirs)

@@ -8,7 +8,7 @@ use catena_proto::access::{
     AUTHORIZATION_HEADER, Action, FORWARDED_FOR_HEADER, FORWARDED_KEY_HEADER, Identity, Rule,
     SessionOwner, Token,
 };
-use catena_proto::call::{CLIENT_HEADER, FORWARDED_HEADER, LISTENER_HEADER};
+use catena_proto::call::{CLIENT_HEADER, FOLLOWER_HEADER, FORWARDED_HEADER, LISTENER_HEADER};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::{KeyRange, printable};
 use catena_proto::turn::GrantRequest;
@@ -39,6 +39,8 @@ struct Call {
     client: OnceLock<u64>,
     /// Set if a plaintext request says that it comes from a node, which it cannot prove.
     claims_node: OnceLock<()>,
+    /// Set if the request has [`FOLLOWER_HEADER`], which proves nothing.
+    claims_follower: OnceLock<()>,
 }
 
 /// A snapshot of a caller's rights, for checking many actions with one lookup.
@@ -74,6 +76,9 @@ impl Security {
         if !is_tls && (has(FORWARDED_HEADER) || has(LISTENER_HEADER)) {
             caller.0.claims_node.get_or_init(|| ());
         }
+        if has(FOLLOWER_HEADER) {
+            caller.0.claims_follower.get_or_init(|| ());
+        }
         Ok(caller)
     }
 
@@ -96,6 +101,7 @@ impl Security {
             streamed: OnceLock::new(),
             client: OnceLock::new(),
             claims_node: OnceLock::new(),
+            claims_follower: OnceLock::new(),
         }));
         (caller, principal)
     }
@@ -163,6 +169,7 @@ impl Default for Caller {
             streamed: OnceLock::new(),
             client: OnceLock::new(),
             claims_node: OnceLock::new(),
+            claims_follower: OnceLock::new(),
         }))
     }
 }
@@ -217,8 +224,17 @@ impl Caller {
             || self.0.claims_node.get().is_some()
     }
 
+    /// Returns true if the caller asks for the rows of a standby. Only an admin may get them.
+    #[must_use]
+    pub fn claims_follower(&self) -> bool {
+        self.0.claims_follower.get().is_some()
+    }
+
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.
     pub fn forward(&self, metadata: &mut MetadataMap) {
+        if self.claims_follower() {
+            metadata.insert(FOLLOWER_HEADER, 1.into());
+        }
         if let Some(Ok(value)) = self
             .data_identity()
             .map(|identity| identity.to_string().parse())

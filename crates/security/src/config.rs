@@ -4,6 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use catena_proto::ids::ClusterId;
+
 /// The default time before a certificate's expiry at which the alarm starts.
 pub const EXPIRY_WARNING_DEFAULT: Duration = Duration::from_secs(30 * 86_400);
 
@@ -51,6 +53,8 @@ pub struct TlsFiles {
     pub ca: PathBuf,
     /// Further CAs that vouch only for users (`tls_user_ca`).
     pub user_ca: Option<PathBuf>,
+    /// Another cluster, whose users' certificates are accepted too (`tls_users_of`).
+    pub users_of: Option<ClusterId>,
     /// A certificate to show to clients instead of `own` (`tls_server_cert` and `tls_server_key`).
     pub server: Option<KeyPairFiles>,
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use catena_input::{limits, text};
+use catena_proto::ids::ClusterId;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -82,6 +83,7 @@ pub(crate) struct TlsPem {
     pub(crate) own: KeyPairPem,
     pub(crate) ca: PemFile,
     pub(crate) user_ca: Option<PemFile>,
+    pub(crate) users_of: Option<ClusterId>,
     pub(crate) server: Option<KeyPairPem>,
 }
 
@@ -91,6 +93,7 @@ impl TlsPem {
             own: KeyPairPem::read(&files.own)?,
             ca: PemFile::read(&files.ca)?,
             user_ca: files.user_ca.as_deref().map(PemFile::read).transpose()?,
+            users_of: files.users_of,
             server: files.server.as_ref().map(KeyPairPem::read).transpose()?,
         })
     }

@@ -85,6 +85,41 @@ impl Authority {
     /// The system's random source fails, or a date is out of range.
     pub fn create(cluster: ClusterId, validity: Validity) -> Result<(Self, Issued), SecurityError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+        Self::with_key(cluster, key, validity)
+    }
+
+    /// Returns this CA for another cluster, with a certificate and key like [`Self::create`].
+    ///
+    /// The certificate of a CA that records a cluster is signed anew, with the same name and key.
+    /// Either certificate then verifies what the other has issued. For a CA that records none, the
+    /// certificate is `None`, and the old one serves.
+    ///
+    /// # Errors
+    /// Signing fails.
+    pub fn for_cluster(self, cluster: ClusterId) -> Result<(Self, Option<Issued>), SecurityError> {
+        if recorded_cluster(&self.info).is_none() {
+            return Ok((Self { cluster, ..self }, None));
+        }
+        let key = KeyPair::from_pem(&self.key_pem()).map_err(failed)?;
+        let validity = Validity {
+            from: self.info.not_before,
+            until: self.info.not_after,
+        };
+        let (authority, issued) = Self::with_key(cluster, key, validity)?;
+        Ok((authority, Some(issued)))
+    }
+
+    /// Returns the CA's private key, in PKCS #8.
+    #[must_use]
+    pub fn key_pem(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+
+    fn with_key(
+        cluster: ClusterId,
+        key: KeyPair,
+        validity: Validity,
+    ) -> Result<(Self, Issued), SecurityError> {
         // Two CAs that are trusted together during a rotation need different names.
         let name = format!(
             "Catena CA {}",
@@ -124,10 +159,8 @@ impl Authority {
                 cert.path.display()
             ))
         })?;
-        let mut uris = info.uris.iter();
-        let recorded = uris.find_map(|uri| uri.strip_prefix("catena://")?.parse().ok());
         let cluster = cluster
-            .or(recorded)
+            .or(recorded_cluster(&info))
             .ok_or_else(|| cert.error("the CA does not record a cluster: give the cluster ID"))?;
         Ok(Self {
             cluster,
@@ -177,6 +210,11 @@ impl Authority {
         }
         issued(&params.signed_by(&key, &self.issuer).map_err(failed)?, &key)
     }
+}
+
+fn recorded_cluster(ca: &CertificateInfo) -> Option<ClusterId> {
+    let mut uris = ca.uris.iter();
+    uris.find_map(|uri| uri.strip_prefix("catena://")?.parse().ok())
 }
 
 fn parameters(

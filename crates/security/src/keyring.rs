@@ -68,15 +68,9 @@ impl Keyring {
         cluster: ClusterId,
         me: &Identity,
     ) -> Result<Self, SecurityError> {
-        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(provider());
         let algorithms = provider.signature_verification_algorithms;
-        let trust = Arc::new(Trust::new(
-            cluster,
-            &pem.ca,
-            pem.user_ca.as_ref(),
-            algorithms,
-        )?);
+        let trust = Arc::new(Trust::new(cluster, &pem, algorithms)?);
         let own = certified_key(&pem.own, &provider)?;
         for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
             let refused =
@@ -156,7 +150,12 @@ impl Keyring {
     }
 }
 
-fn certified_key(
+#[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
+pub(crate) fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+pub(crate) fn certified_key(
     pem: &KeyPairPem,
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, SecurityError> {

@@ -40,4 +40,5 @@ pub use self::metrics::Metrics;
 pub use self::password::{PASSWORD_BYTES_MAX, exchange_password, hash_password};
 pub use self::process::{Alarm, PeerWatch, Security, present_own_certificate};
 pub use self::service::AuthService;
+pub use self::signature::sign_fence;
 pub use self::trust::{Holder, Peer, Presented};

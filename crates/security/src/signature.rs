@@ -1,7 +1,9 @@
-//! The masters' signatures, made with the key of the leader's certificate.
+//! Signatures that are made with the key of a certificate.
 //!
-//! On config snapshots, they keep a writer of the snapshot store from handing nodes a config.
-//! On access tables, they keep a node's key from creating an admin or undoing a revocation.
+//! The leader's signatures on config snapshots keep a writer of the snapshot store from handing
+//! nodes a config. Those on access tables keep a node's key from creating an admin or undoing a
+//! revocation. An admin's signature on a fence keeps a writer of the backup store from stopping the
+//! cluster.
 
 use std::time::Duration;
 
@@ -11,16 +13,20 @@ use catena_proto::{snapshot, wire};
 use prost::Message;
 use rustls::SignatureScheme;
 use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::sign::CertifiedKey;
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::certificate::{CertificateInfo, unix_seconds};
-use crate::keyring::Keyring;
-use crate::{Security, TlsMode};
+use crate::files::KeyPairPem;
+use crate::keyring::{certified_key, provider};
+use crate::trust::{Holder, Trust, Untrusted};
+use crate::{KeyPairFiles, Security, SecurityError, TlsMode};
 
 // Each context starts a signed message. It is longer than the 32 bytes that a TLS 1.2 client
 // chooses in what a server signs, so no handshake can produce such a signature.
 const SNAPSHOT_CONTEXT: &[u8] = b"catena config snapshot signature, version 1\0";
 const TABLE_CONTEXT: &[u8] = b"catena access table signature, version 1\0";
+const FENCE_CONTEXT: &[u8] = b"catena fence of a primary cluster, version 1\0";
 
 /// The past times at which a signer's chain is verified. It exceeds the length of any real path.
 const EXPIRY_TIMES_MAX: usize = 8;
@@ -37,11 +43,13 @@ fn table_message(table: &AccessTable) -> Vec<u8> {
     )
 }
 
-fn sign(keyring: &Keyring, message: &[u8]) -> Result<wire::MasterSignature, String> {
-    let schemes = keyring.trust.algorithms.supported_schemes();
-    let signer = keyring.own.key.choose_scheme(&schemes);
+fn sign(own: &CertifiedKey, message: &[u8]) -> Result<wire::MasterSignature, String> {
+    let schemes = provider()
+        .signature_verification_algorithms
+        .supported_schemes();
+    let signer = own.key.choose_scheme(&schemes);
     let signer = signer.ok_or("the key supports no known signature scheme")?;
-    let chain = keyring.own.cert.iter();
+    let chain = own.cert.iter();
     Ok(wire::MasterSignature {
         certificates: chain.map(|der| Bytes::copy_from_slice(der)).collect(),
         scheme: u16::from(signer.scheme()).into(),
@@ -49,7 +57,43 @@ fn sign(keyring: &Keyring, message: &[u8]) -> Result<wire::MasterSignature, Stri
     })
 }
 
+/// Signs the contents of a fence with the certificate and key in `files`. Blocks.
+///
+/// # Errors
+/// A file is unusable, or the certificate is not an admin's.
+pub fn sign_fence(files: &KeyPairFiles, contents: &[u8]) -> Result<Bytes, SecurityError> {
+    let pem = KeyPairPem::read(files)?;
+    let own = certified_key(&pem, &provider())?;
+    let info = CertificateInfo::parse(&own.cert[0]).map_err(|why| pem.cert.error(why))?;
+    let mut identities = info.identities();
+    if !identities.any(|(_, identity)| matches!(identity, Identity::Admin(_))) {
+        let why = format!("the certificate {}", Untrusted::NotAdmin);
+        return Err(pem.cert.error(why));
+    }
+    let signature = sign(&own, &message(FENCE_CONTEXT, contents));
+    Ok(signature
+        .map_err(|why| pem.key.error(why))?
+        .encode_to_vec()
+        .into())
+}
+
 impl Security {
+    /// Checks that an admin with a certificate from this cluster's CAs has signed the contents of a
+    /// fence. Without TLS there is no CA, and every fence passes.
+    ///
+    /// # Errors
+    /// The reason why the fence must be ignored.
+    pub fn verify_fence(&self, contents: &[u8], signature: &Bytes) -> Result<(), String> {
+        if self.tls() == TlsMode::Off {
+            return Ok(());
+        }
+        let signature = wire::MasterSignature::decode(signature.clone());
+        let signature = signature.map_err(|_| "the signature is malformed")?;
+        let message = message(FENCE_CONTEXT, contents);
+        self.verify(&signature, &message, Trust::verify_admin)
+            .map(drop)
+    }
+
     /// Returns this master's signature on an access table. The last one is cached by version,
     /// because every node asks for it.
     ///
@@ -61,7 +105,7 @@ impl Security {
         if let Some((_, signature)) = last.as_ref().filter(|(of, _)| *of == table.version) {
             return Ok(signature.clone());
         }
-        let signature = sign(&keyring, &table_message(table))?
+        let signature = sign(&keyring.own, &table_message(table))?
             .encode_to_vec()
             .into();
         Ok(last.insert((table.version, signature)).1.clone())
@@ -86,7 +130,7 @@ impl Security {
             return Ok(encoded);
         };
         let (_, contents) = snapshot::split_signature(&encoded);
-        let signature = sign(&keyring, &message(SNAPSHOT_CONTEXT, &contents))?;
+        let signature = sign(&keyring.own, &message(SNAPSHOT_CONTEXT, &contents))?;
         Ok(snapshot::with_signature(&signature, &contents))
     }
 
@@ -120,6 +164,22 @@ impl Security {
 
     /// Verifies a master's signature, and returns the signer's certificate.
     fn signer(&self, signature: &wire::MasterSignature, message: &[u8]) -> Result<Bytes, String> {
+        let holder = self.verify(signature, message, |trust, chain, at| {
+            trust.verify_member(chain, KeyUsage::server_auth(), at)
+        })?;
+        match holder.identity {
+            Identity::Master(_) => Ok(signature.certificates[0].clone()),
+            other => Err(format!("it is signed by {other}, not by a master")),
+        }
+    }
+
+    /// Verifies a signature, and returns the holder that `identify` finds in its certificates.
+    fn verify(
+        &self,
+        signature: &wire::MasterSignature,
+        message: &[u8],
+        identify: fn(&Trust, &[CertificateDer<'_>], UnixTime) -> Result<Holder, Untrusted>,
+    ) -> Result<Holder, String> {
         let trust = &self.keyring().ok_or("TLS is off")?.trust;
         let chain = signature.certificates.iter();
         let chain: Vec<_> = chain.map(|der| CertificateDer::from(&der[..])).collect();
@@ -135,17 +195,11 @@ impl Security {
         ends.sort_unstable();
         let verify = |seconds| {
             let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            trust.verify_member(&chain, KeyUsage::server_auth(), at)
+            identify(trust, &chain, at)
         };
         let mut earlier = ends.into_iter().rev().take(EXPIRY_TIMES_MAX);
         let holder = verify(now).or_else(|why| earlier.find_map(|end| verify(end).ok()).ok_or(why));
         let holder = holder.map_err(|why| format!("the signer's certificate {why}"))?;
-        if !matches!(holder.identity, Identity::Master(_)) {
-            return Err(format!(
-                "it is signed by {}, not by a master",
-                holder.identity
-            ));
-        }
         self.check_not_revoked(&holder).map_err(|why| why.message)?;
 
         let scheme = u16::try_from(signature.scheme)
@@ -159,6 +213,6 @@ impl Security {
         if !algorithms.any(|one| signer.verify_signature(*one, message, signed).is_ok()) {
             return Err("the signature does not match the contents".to_owned());
         }
-        Ok(Bytes::copy_from_slice(leaf))
+        Ok(holder)
     }
 }

@@ -14,7 +14,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::SecurityError;
 use crate::certificate::{CertificateInfo, date};
-use crate::files::PemFile;
+use crate::files::{PemFile, TlsPem};
 
 /// The reason why a certificate proves no identity. Its message follows "the certificate".
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +34,8 @@ pub(crate) enum Untrusted {
     OtherCluster(ClusterId),
     #[error("names {0}, but its CA may vouch only for users")]
     NotUser(Identity),
+    #[error("names no admin")]
+    NotAdmin,
     #[error("has neither a Catena URI nor a user name as its common name")]
     NoUserName,
 }
@@ -110,20 +112,22 @@ pub(crate) struct Trust {
     cluster: ClusterId,
     cluster_cas: RootCertStore,
     user_cas: Option<RootCertStore>,
+    /// Another cluster, whose users count as this one's.
+    users_of: Option<ClusterId>,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Trust {
     pub(crate) fn new(
         cluster: ClusterId,
-        ca: &PemFile,
-        user_ca: Option<&PemFile>,
+        pem: &TlsPem,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Result<Self, SecurityError> {
         Ok(Self {
             cluster,
-            cluster_cas: roots(ca)?,
-            user_cas: user_ca.map(roots).transpose()?,
+            cluster_cas: roots(&pem.ca)?,
+            user_cas: pem.user_ca.as_ref().map(roots).transpose()?,
+            users_of: pem.users_of,
             algorithms,
         })
     }
@@ -142,6 +146,23 @@ impl Trust {
         let identity = identity.ok_or(Untrusted::NoIdentity(self.cluster))?;
         let key = info.key;
         Ok(Holder { identity, key })
+    }
+
+    /// Verifies the chain of an admin of any cluster that has this one's CAs.
+    pub(crate) fn verify_admin(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Holder, Untrusted> {
+        let leaf = self.verify_chain(&self.cluster_cas, chain, KeyUsage::client_auth(), now);
+        let info = CertificateInfo::parse(leaf.map_err(Untrusted::Chain)?);
+        let info = info.map_err(Untrusted::Malformed)?;
+        let mut identities = info.identities().map(|(_, identity)| identity);
+        let identity = identities.find(|identity| matches!(identity, Identity::Admin(_)));
+        Ok(Holder {
+            identity: identity.ok_or(Untrusted::NotAdmin)?,
+            key: info.key,
+        })
     }
 
     /// Verifies a client's chain against both bundles. The users' bundle can prove only a user,
@@ -201,6 +222,11 @@ impl Trust {
         match (ours.pop(), others.first()) {
             (Some(_), _) if !ours.is_empty() => Err(Untrusted::SeveralIdentities),
             (Some((_, identity)), _) => Ok(Some(identity)),
+            (None, Some((other, user @ Identity::User(_))))
+                if others.len() == 1 && self.users_of == Some(*other) =>
+            {
+                Ok(Some(user.clone()))
+            }
             (None, Some((other, _))) => Err(Untrusted::OtherCluster(*other)),
             (None, None) => Ok(None),
         }

@@ -61,6 +61,7 @@ impl Certificates {
                 own: self.issue(&me),
                 ca: self.ca_file(),
                 user_ca: None,
+                users_of: None,
                 server: None,
             }),
             ..SecurityConfig::default()

@@ -212,6 +212,7 @@ impl From<catena_client::Error> for Error {
         tracing::debug!(%error, "a request for an etcd client failed");
         match error.cause() {
             _ if error.is_unknown() => Self::TimedOut,
+            cause if cause.is_not_primary() => Self::NoLeader,
             Cause::ReadOnly(_) => Self::NoSpace,
             cause if CauseDetail::of(cause) == Some(CauseDetail::LogFull) => Self::NoSpace,
             Cause::Overloaded(_) => Self::TooManyRequests,

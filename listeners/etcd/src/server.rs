@@ -35,6 +35,8 @@ const RETRY_MIN: Duration = Duration::from_millis(250);
 const FAILURE_GRACE: Duration = Duration::from_secs(10);
 /// Interval at which a lasting failure is logged again.
 const FAILURE_REPEAT: Duration = Duration::from_secs(60);
+/// The interval between the attempts to load the namespace of a standby.
+const STANDBY_RETRY: Duration = Duration::from_millis(250);
 
 /// Connects to the cluster with these options, as a caller with all rights on the namespace.
 pub type Connect =
@@ -220,6 +222,13 @@ impl Server {
                 preloaded = Box::pin(self.wait_for_import(client)).await;
                 // K25: the import's rows are no foreign writes, since it ends the history itself.
                 (changed_at, log_at) = (0, Instant::now() + FAILURE_GRACE);
+                continue;
+            }
+            if matches!(&end, End::Cluster(error) if error.cause().is_not_primary()) {
+                // The cluster is a standby. Its promotion ends the history, by the ID in `state`.
+                self.enter(Phase::Refused(Error::NoLeader));
+                (changed_at, log_at) = (0, Instant::now() + FAILURE_GRACE);
+                sleep(STANDBY_RETRY).await;
                 continue;
             }
             let was_refused = matches!(*self.0.phase.borrow(), Phase::Refused(_));

@@ -186,6 +186,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
     let forced_thaw = Some(config.forced_thaw).filter(|epoch| epoch.get() > 0);
     let floors = Some(&config.floors).filter(|floors| !floors.is_unset());
     let quotas = Some(&config.quotas).filter(|quotas| !quotas.is_unset());
+    let standby = Some(config.standby).filter(|standby| !standby.is_unset());
     Delta {
         cluster: config.cluster,
         base,
@@ -204,6 +205,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
             .chain(forced_thaw.map(DeltaItem::ForcedThaw))
             .chain(floors.cloned().map(DeltaItem::Floors))
             .chain(quotas.cloned().map(DeltaItem::Quotas))
+            .chain(standby.map(DeltaItem::Standby))
             .collect(),
     }
 }

@@ -59,6 +59,7 @@ use self::admin::audit_log::AuditLogService;
 use self::admin::copies::CopiesService;
 use self::admin::quotas::QuotasService;
 use self::admin::shards::ScalingService;
+use self::admin::standby::StandbyService;
 use self::context::MasterContext;
 use self::inbox::LeaderEvent;
 use self::leader::LeaderTask;
@@ -480,6 +481,7 @@ async fn serve(
         inbox: inbox.clone(),
     });
     let copies = wire::copies_server::CopiesServer::new(CopiesService(Arc::clone(&context)));
+    let standby = wire::standby_server::StandbyServer::new(StandbyService(Arc::clone(&context)));
     let stops = admin::stops::StopsService::new(Arc::clone(&context), inbox.clone());
     let stops = wire::stops_server::StopsServer::new(stops);
     let admin = wire::admin_server::AdminServer::new(admin);
@@ -519,6 +521,7 @@ async fn serve(
         .add_service(admission.guard(copies, Callers::Clients))
         .add_service(admission.guard(quotas, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))
+        .add_service(admission.guard(standby, Callers::Clients))
         .add_service(admission.guard(stops, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))
         .add_service(admission.guard(relay, Callers::Peers))

@@ -16,6 +16,7 @@ use catena_proto::ids::{
 use catena_proto::level::Level;
 use catena_proto::merge::RetiredShard;
 use catena_proto::quota::{QuotaChange, Quotas};
+use catena_proto::standby::StandbyConfig;
 use catena_proto::stop::Process;
 use serde::{Deserialize, Serialize};
 
@@ -454,6 +455,11 @@ pub enum Change {
     /// of members with one order each, and the largest size of its shards is automatic. Only
     /// masters that support level 7 create a cluster together.
     CreateGrouped(Box<Change>),
+    /// Makes the cluster a standby, read-only or open. Refused below level 7, and unless
+    /// `changed_at` is the cluster's.
+    SetStandby(StandbyConfig),
+    /// Like [`Change::AdoptFloors`], for the cluster's mode and level 7.
+    AdoptStandby(StandbyConfig),
 }
 
 /// One reconfiguration of a chain (M1).

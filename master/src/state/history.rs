@@ -166,6 +166,7 @@ struct Merged<'a> {
     forced_thaw: Option<&'a DeltaItem>,
     floors: Option<&'a DeltaItem>,
     quotas: Option<&'a DeltaItem>,
+    standby: Option<&'a DeltaItem>,
 }
 
 impl<'a> Merged<'a> {
@@ -205,6 +206,7 @@ impl<'a> Merged<'a> {
             DeltaItem::ForcedThaw(_) => self.forced_thaw.get_or_insert(item),
             DeltaItem::Floors(_) => self.floors.get_or_insert(item),
             DeltaItem::Quotas(_) => self.quotas.get_or_insert(item),
+            DeltaItem::Standby(_) => self.standby.get_or_insert(item),
         };
     }
 
@@ -235,6 +237,7 @@ impl<'a> Merged<'a> {
             .chain(self.forced_thaw)
             .chain(self.floors)
             .chain(self.quotas)
+            .chain(self.standby)
     }
 
     fn len(&self) -> usize {

@@ -270,6 +270,8 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::AdoptAccess(_)
         | Change::ChangeQuota(_)
         | Change::AdoptQuotas(_)
+        | Change::SetStandby(_)
+        | Change::AdoptStandby(_)
         | Change::AddKeepTogether { .. }
         | Change::RemoveKeepTogether { .. }
         | Change::PermitStop { .. }

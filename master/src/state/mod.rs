@@ -41,6 +41,7 @@ mod restore;
 pub mod rollout;
 mod settings;
 mod shards;
+mod standby;
 pub(crate) mod stop_permits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -324,6 +325,8 @@ impl MasterState {
             Change::ChangeAccount(change) => self.change_account(command, change),
             Change::ChangeQuota(change) => self.change_quota(command, change),
             Change::AdoptQuotas(quotas) => self.adopt_quotas(command, quotas),
+            Change::SetStandby(wanted) => self.set_standby(command, *wanted),
+            Change::AdoptStandby(standby) => Ok(self.adopt_standby(command, *standby)),
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),

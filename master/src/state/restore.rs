@@ -188,7 +188,8 @@ impl MasterState {
                 | Change::AdoptForcedThaw(_)
                 | Change::AdoptMerges(_)
                 | Change::AdoptFloors(_)
-| Change::AdoptQuotas(_)
+                | Change::AdoptQuotas(_)
+                | Change::AdoptStandby(_)
                 | Change::Thaw { .. }
                 | Change::StopWaiting
                 | Change::AdoptAccess(_)

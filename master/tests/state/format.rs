@@ -70,6 +70,7 @@ pub(crate) fn format_item(item: &DeltaItem) -> String {
             let replicas = replicas.unwrap_or_default();
             format!("min_copies {}{replicas}{others}", floors.min_copies)
         }
+        DeltaItem::Standby(standby) => format!("mode {:?}", standby.mode),
         DeltaItem::Quotas(quotas) => format!(
             "quotas of {} prefixes and {} users",
             quotas.prefixes.len(),

@@ -14,5 +14,6 @@ mod scenarios;
 mod script;
 mod size;
 mod split;
+mod standby;
 mod stored_format;
 mod table;

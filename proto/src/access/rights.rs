@@ -188,7 +188,9 @@ impl Rights {
                 let mut ranges = turn.locks.ranges.iter();
                 ranges.try_for_each(|range| self.read.check_range(range))
             }
-            Action::Command(Command::RaiseVersions(_) | Command::LoadRows(_)) => {
+            Action::Command(
+                Command::RaiseVersions(_) | Command::LoadRows(_) | Command::MirrorRows(_),
+            ) => {
                 if self.admin {
                     Ok(())
                 } else {

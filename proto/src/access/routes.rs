@@ -156,6 +156,8 @@ routes! {
     "/catena.v1.Turns/Take" Data;
     "/catena.v1.Restore/RaiseVersions" Admin;
     "/catena.v1.Restore/LoadRows" Admin;
+    "/catena.v1.Restore/MirrorRows" Admin;
+    "/catena.v1.Standby/SetStandby" Admin;
     "/catena.v1.Audit/RecordOperation" Data;
     "/catena.v1.AuditLog/AppendOperation" Node;
     "/catena.v1.Access/AccessVersions" Monitor;

@@ -18,6 +18,7 @@ use crate::merge::{MergePlan, RETIRED_MAX, RetiredShard};
 use crate::quota::Quotas;
 use crate::shared_map::SharedMap;
 use crate::split_policy::SplitPolicy;
+use crate::standby::StandbyConfig;
 
 pub use crate::range::{KeyRange, key_after};
 pub use crate::settings::Settings;
@@ -322,6 +323,10 @@ pub struct ClusterConfig {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Quotas::is_unset")]
     pub quotas: Quotas,
+    /// The cluster's part in a pair of primary and standby.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "StandbyConfig::is_unset")]
+    pub standby: StandbyConfig,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -387,6 +392,7 @@ impl ClusterConfig {
             floors: Floors::default(),
             lost_members: SharedMap::new(),
             quotas: Quotas::default(),
+            standby: StandbyConfig::default(),
         }
     }
 

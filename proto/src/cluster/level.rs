@@ -42,6 +42,7 @@ impl Level {
     /// - `CreateGrouped` in the masters' log, an automatic largest size of a shard, and an
     ///   operator's order in their ledger;
     /// - the trees of Redis collections;
+    /// - the mode of a standby or a former primary, in the config and in the masters' log;
     /// - `RaiseLevel` from below level 6 in the log of frozen masters.
     pub const RELEASE_0_7: Self = Self(7);
 

@@ -18,5 +18,6 @@ pub mod report;
 pub mod settings;
 pub mod snapshot;
 pub mod split_policy;
+pub mod standby;
 pub mod stats;
 pub mod stop;

@@ -26,6 +26,10 @@ pub const BACKUP_STALE: &str = "BACKUP_STALE";
 /// Name of the alarm of a node that has found an object or a part of the log missing from the
 /// backup, so that some past times cannot be restored.
 pub const BACKUP_GAP: &str = "BACKUP_GAP";
+/// Name of the alarm of a standby that is too far behind its primary.
+pub const STANDBY_LAG: &str = "STANDBY_LAG";
+/// Name of the alarm of a node that refuses writes, because a standby has been promoted.
+pub const CLUSTER_FENCED: &str = "CLUSTER_FENCED";
 /// Name of the alarm of a process with a certificate that expires soon or has expired.
 pub const CERT_EXPIRING: &str = "CERT_EXPIRING";
 /// Name of the alarm of a process whose certificate files have become unusable.

@@ -356,6 +356,7 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             floors: (!config.floors.is_unset()).then(|| wire::Floors::from(&config.floors)),
             lost_members: encode_all_lost_members(&config.lost_members),
             quotas: (!config.quotas.is_unset()).then(|| (&config.quotas).into()),
+            standby: (!config.standby.is_unset()).then(|| config.standby.into()),
         }
     }
 }
@@ -427,6 +428,7 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
                 .map_or(Ok(Floors::default()), Floors::try_from)?,
             lost_members: parse_all_lost_members(from.lost_members)?,
             quotas: from.quotas.unwrap_or_default().try_into()?,
+            standby: from.standby.unwrap_or_default().try_into()?,
         };
         config.check()?;
         Ok(config)
@@ -468,6 +470,7 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 DeltaItem::ForcedThaw(epoch) => Item::ForcedThawEpoch(epoch.get()),
                 DeltaItem::Floors(floors) => Item::Floors(floors.into()),
                 DeltaItem::Quotas(quotas) => Item::Quotas(quotas.into()),
+                DeltaItem::Standby(standby) => Item::Standby((*standby).into()),
                 DeltaItem::LostMembers(shard, nodes) => {
                     Item::LostMembers(encode_lost_members(*shard, nodes))
                 }
@@ -512,6 +515,7 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::ForcedThawEpoch(epoch) => Self::ForcedThaw(Epoch::new(epoch)),
             Item::Floors(floors) => Self::Floors(floors.try_into()?),
             Item::Quotas(quotas) => Self::Quotas(quotas.try_into()?),
+            Item::Standby(standby) => Self::Standby(standby.try_into()?),
             Item::LostMembers(from) => {
                 let (shard, nodes) = parse_lost_members(from)?;
                 Self::LostMembers(shard, nodes)

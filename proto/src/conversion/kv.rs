@@ -1,6 +1,8 @@
 //! Conversion of the unary calls for reads, scans, range deletions, sessions and routes
 //! (`kv.proto`).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::batch::{left, left_ms, ttl};
@@ -13,7 +15,10 @@ use crate::config::KeyRange;
 use crate::ids::{ClusterId, RequestNo, Seq, SessionId, ShardId, SlotNo};
 use crate::limits::SHARD_STARTS_MAX;
 use crate::op::{RequestId, Row};
-use crate::restore::{LoadRowsCall, RaiseVersionsCall, RestoredRow, check_rows};
+use crate::restore::{
+    InvalidRow, LoadRowsCall, Mirror, MirrorRowsCall, MirroredRow, Raise, RaiseVersionsCall,
+    RestoredRow, check_mirrored_rows, check_rows,
+};
 use crate::{limits, wire};
 
 impl From<Header> for wire::RequestHeader {
@@ -436,7 +441,8 @@ impl From<RaiseVersionsCall> for wire::RaiseVersionsRequest {
         Self {
             header: Some(call.header.into()),
             shard_id: call.shard.get(),
-            floor: call.floor.get(),
+            floor: call.raise.floor.get(),
+            elapsed_ms: call.raise.elapsed_ms,
             end_key: call.end_key,
         }
     }
@@ -446,10 +452,17 @@ impl TryFrom<wire::RaiseVersionsRequest> for RaiseVersionsCall {
     type Error = ParseError;
 
     fn try_from(from: wire::RaiseVersionsRequest) -> Result<Self, ParseError> {
+        if Duration::from_millis(from.elapsed_ms) > limits::TTL_MAX {
+            let (field, why) = ("elapsed_ms", "it exceeds 100 years".into());
+            return Err(ParseError::Invalid { field, why });
+        }
         Ok(Self {
             header: header(from.header)?,
             shard: ShardId::new(from.shard_id),
-            floor: Seq::new(from.floor),
+            raise: Raise {
+                floor: Seq::new(from.floor),
+                elapsed_ms: from.elapsed_ms,
+            },
             end_key: from.end_key,
         })
     }
@@ -475,29 +488,90 @@ impl TryFrom<wire::LoadRowsRequest> for LoadRowsCall {
     type Error = ParseError;
 
     fn try_from(from: wire::LoadRowsRequest) -> Result<Self, ParseError> {
-        let field = "rows";
         let row = |row: wire::RestoredRow| RestoredRow {
             key: row.key,
             value: row.value,
             version: Seq::new(row.version),
             ttl: ttl(row.ttl_ms),
         };
-        let rows = counted(field, from.rows, limits::BATCH_OPS_MAX)?;
-        let rows: Vec<RestoredRow> = rows.into_iter().map(row).collect();
-        let invalid = |why| ParseError::Invalid { field, why };
-        if rows.is_empty() {
-            return Err(invalid("it is empty".into()));
-        }
-        check_rows(&rows).map_err(|why| invalid(why.to_string()))?;
-        let bytes = rows.iter().map(RestoredRow::bytes).sum();
-        let max = limits::BATCH_BYTES_MAX;
-        if bytes > max {
-            return Err(ParseError::TooLong { field, bytes, max });
-        }
         Ok(Self {
+            rows: record_of(from.rows, row, check_rows)?,
             header: header(from.header)?,
             request: request(from.session)?,
-            rows,
+        })
+    }
+}
+
+/// Converts and checks the rows of one record.
+fn record_of<T>(
+    rows: Vec<wire::RestoredRow>,
+    convert: impl Fn(wire::RestoredRow) -> T,
+    check: fn(&[T]) -> Result<(), InvalidRow>,
+) -> Result<Vec<T>, ParseError> {
+    let (field, max) = ("rows", limits::BATCH_BYTES_MAX);
+    let invalid = |why| ParseError::Invalid { field, why };
+    let rows = counted(field, rows, limits::BATCH_OPS_MAX)?;
+    if rows.is_empty() {
+        return Err(invalid("it is empty".into()));
+    }
+    let bytes = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
+    let rows = Vec::from_iter(rows.into_iter().map(convert));
+    check(&rows).map_err(|why| invalid(why.to_string()))?;
+    if bytes > max {
+        return Err(ParseError::TooLong { field, bytes, max });
+    }
+    Ok(rows)
+}
+
+impl From<MirroredRow> for wire::RestoredRow {
+    fn from(change: MirroredRow) -> Self {
+        let ttl_ms = change.ttl_ms().unwrap_or(0);
+        let row = change.row.map(|row| (row.value, row.version.get()));
+        let (value, version) = row.unwrap_or_default();
+        Self {
+            key: change.key,
+            value,
+            version,
+            ttl_ms,
+        }
+    }
+}
+
+impl From<wire::RestoredRow> for MirroredRow {
+    fn from(from: wire::RestoredRow) -> Self {
+        Self {
+            key: from.key,
+            row: (from.version > 0).then(|| Row {
+                value: from.value,
+                version: Seq::new(from.version),
+                ttl: ttl(from.ttl_ms),
+            }),
+        }
+    }
+}
+
+impl From<MirrorRowsCall> for wire::MirrorRowsRequest {
+    fn from(call: MirrorRowsCall) -> Self {
+        Self {
+            header: Some(call.header.into()),
+            session: call.request.map(wire::SessionRef::from),
+            rows: call.mirror.rows.into_iter().map(Into::into).collect(),
+            limit: call.mirror.limit.get(),
+        }
+    }
+}
+
+impl TryFrom<wire::MirrorRowsRequest> for MirrorRowsCall {
+    type Error = ParseError;
+
+    fn try_from(from: wire::MirrorRowsRequest) -> Result<Self, ParseError> {
+        Ok(Self {
+            mirror: Mirror {
+                rows: record_of(from.rows, MirroredRow::from, check_mirrored_rows)?,
+                limit: Seq::new(from.limit),
+            },
+            header: header(from.header)?,
+            request: request(from.session)?,
         })
     }
 }

@@ -54,7 +54,9 @@ impl From<Call> for wire::Request {
                     Command::CloseSession(id) => Op::CloseSession(id.get()),
                     Command::Turn(turn) => Op::Turn(Box::new(turn.into())),
                     // A pipe has no such operations, and a node refuses a request without one.
-                    Command::RaiseVersions(_) | Command::LoadRows(_) => return Self::default(),
+                    Command::RaiseVersions(_) | Command::LoadRows(_) | Command::MirrorRows(_) => {
+                        return Self::default();
+                    }
                 }
             }
         };

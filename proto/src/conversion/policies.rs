@@ -1,5 +1,5 @@
-//! Conversion of the policies in the cluster config (`config.proto`): floors, the split policy, and
-//! quotas with their changes and their use (`quota.proto`).
+//! Conversion of the policies in the cluster config (`config.proto`): floors, the split policy, the
+//! mode of a standby, and quotas with their changes and their use (`quota.proto`).
 //!
 //! The masters validate the values of the split policy, and nodes only store them.
 
@@ -7,14 +7,56 @@ use super::config::shard_parent;
 use super::{ParseError, bounded, counted, each, invalid, one_of};
 use crate::access::{Name, NameError};
 use crate::floor::Floors;
-use crate::ids::ShardId;
+use crate::ids::{ClusterId, ShardId};
 use crate::quota::{
     PREFIX_BYTES_MAX, PREFIX_QUOTAS_MAX, Policy, PrefixQuota, PrefixUse, QuotaChange, QuotaUse,
     Quotas, USER_LIMITS_MAX, UserLimit, UserUse,
 };
 use crate::split_policy::SplitPolicy;
+use crate::standby::{ClusterMode, StandbyConfig};
 use crate::wire::change_quota_request::Change;
 use crate::{limits, wire};
+
+impl From<StandbyConfig> for wire::StandbyConfig {
+    fn from(standby: StandbyConfig) -> Self {
+        let primary = standby.primary.map(|id| id.to_bytes().to_vec());
+        Self {
+            changed_at: Some(standby.changed_at.into()),
+            mode: i32::from(match standby.mode {
+                ClusterMode::Open => wire::ClusterMode::Open,
+                ClusterMode::Standby => wire::ClusterMode::Standby,
+                ClusterMode::ReadOnly => wire::ClusterMode::ReadOnly,
+            }),
+            since_ms: standby.since_ms,
+            primary_id: primary.unwrap_or_default().into(),
+            cut_ms: standby.cut_ms,
+            last_write_ms: standby.last_write_ms,
+            lifted_fence_ms: standby.lifted_fence_ms,
+        }
+    }
+}
+
+impl TryFrom<wire::StandbyConfig> for StandbyConfig {
+    type Error = ParseError;
+
+    fn try_from(from: wire::StandbyConfig) -> Result<Self, ParseError> {
+        let primary = Some(&from.primary_id[..]).filter(|id| !id.is_empty());
+        Ok(Self {
+            changed_at: from.changed_at.unwrap_or_default().into(),
+            mode: match wire::ClusterMode::try_from(from.mode) {
+                Ok(wire::ClusterMode::Open) => ClusterMode::Open,
+                Ok(wire::ClusterMode::Standby) => ClusterMode::Standby,
+                Ok(wire::ClusterMode::ReadOnly) => ClusterMode::ReadOnly,
+                Err(_) => return Err(ParseError::Missing("mode")),
+            },
+            since_ms: from.since_ms,
+            primary: primary.map(ClusterId::from_slice).transpose()?,
+            cut_ms: from.cut_ms,
+            last_write_ms: from.last_write_ms,
+            lifted_fence_ms: from.lifted_fence_ms,
+        })
+    }
+}
 
 fn policy_to_wire(policy: Option<Policy>) -> i32 {
     i32::from(match policy {

@@ -296,6 +296,9 @@ pub const FORWARDED_HEADER: &str = "catena-forwarded";
 /// The header of the requests that a node's listeners send for their clients.
 pub const LISTENER_HEADER: &str = "catena-listener";
 
+/// The header with which an admin's requests reach the rows of a standby, for `catena standby`.
+pub const FOLLOWER_HEADER: &str = "catena-follower";
+
 /// The `seen` bound that stands for a write without a position, and makes a read linearizable. No log
 /// reaches it, and JSON numbers hold it exactly.
 pub const SEEN_ALL: u64 = (1 << 53) - 1;

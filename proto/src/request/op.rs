@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
-use crate::restore::RestoredRow;
+use crate::restore::{Mirror, Raise, RestoredRow};
 use crate::transaction::Transaction;
 use crate::turn::{GrantRequest, Token};
 
@@ -89,12 +89,14 @@ pub enum Command {
     OpenSession,
     /// Closes a session and discards its results.
     CloseSession(SessionId),
-    /// Skips the log to this position unless it has reached it, so that all later versions are
-    /// higher (rule V1).
-    RaiseVersions(Seq),
+    /// Skips the log to a position unless it has reached it, so that all later versions are higher
+    /// (rule V1).
+    RaiseVersions(Raise),
     /// Writes those of the rows whose keys do not exist, with their own versions (rule V2). The
     /// keys strictly ascend.
     LoadRows(Vec<RestoredRow>),
+    /// Replaces and deletes rows of a standby (rule V4).
+    MirrorRows(Mirror),
     /// Waits for a turn on some keys (rule Q2), or asks for a stamp (Q9).
     Turn(GrantRequest),
 }
@@ -110,7 +112,24 @@ impl Command {
             }
             Self::LoadRows(_) => true,
             Self::Turn(turn) => !turn.delivered().is_empty(),
-            Self::OpenSession | Self::CloseSession(_) | Self::RaiseVersions(_) => false,
+            Self::OpenSession
+            | Self::CloseSession(_)
+            | Self::RaiseVersions(_)
+            | Self::MirrorRows(_) => false,
+        }
+    }
+
+    /// Returns true if some outcome of the command changes a key.
+    #[must_use]
+    pub const fn may_change_keys(&self) -> bool {
+        match self {
+            Self::Write { .. } | Self::LoadRows(_) | Self::MirrorRows(_) => true,
+            Self::Batch(batch) | Self::Transaction(Transaction { batch, .. }) => {
+                !(batch.changes.is_empty() && batch.otherwise.is_empty())
+            }
+            Self::OpenSession | Self::CloseSession(_) | Self::RaiseVersions(_) | Self::Turn(_) => {
+                false
+            }
         }
     }
 }

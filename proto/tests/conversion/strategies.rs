@@ -23,6 +23,7 @@ use catena_proto::merge::{MergePlan, RetiredShard};
 use catena_proto::op::{Command, Expect, Outcome, RequestId, Row, WriteOp};
 use catena_proto::report::{Report, SettingsReport};
 use catena_proto::split_policy::SplitPolicy;
+use catena_proto::standby::{ClusterMode, StandbyConfig};
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_proto::{limits, markers};
 use proptest::prelude::*;
@@ -227,6 +228,7 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
             },
             lost_members: (5..rest.4.into()).map(lost_members).collect(),
             quotas: quotas(rest.4.into()),
+            standby: standby(rest.4.into()),
         },
     )
 }
@@ -282,6 +284,7 @@ pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
         (0..9_u64).prop_map(|seed| DeltaItem::SplitPolicy(split_policy(seed))),
         (0..9_u64).prop_map(|seed| DeltaItem::Floors(floors(seed))),
         (0..9_u64).prop_map(|seed| DeltaItem::Quotas(quotas(seed))),
+        (0..9_u64).prop_map(|seed| DeltaItem::Standby(standby(seed))),
         (0..9_u64)
             .prop_map(lost_members)
             .prop_map(|(shard, nodes)| DeltaItem::LostMembers(shard, nodes)),
@@ -581,4 +584,21 @@ pub(crate) fn response() -> impl Strategy<Value = CallResponse> {
 pub(crate) fn header() -> impl Strategy<Value = Header> {
     (prop::option::of(cluster()), any::<bool>())
         .prop_map(|(cluster, forwarded)| Header { cluster, forwarded })
+}
+
+fn standby(seed: u64) -> StandbyConfig {
+    let modes = [
+        ClusterMode::Open,
+        ClusterMode::Standby,
+        ClusterMode::ReadOnly,
+    ];
+    StandbyConfig {
+        mode: modes[seed as usize % 3],
+        since_ms: seed,
+        primary: (seed % 2 == 1).then(|| ClusterId::new(seed.into())),
+        cut_ms: 2 * seed,
+        last_write_ms: 3 * seed,
+        lifted_fence_ms: 4 * seed,
+        ..StandbyConfig::default()
+    }
 }

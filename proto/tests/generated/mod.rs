@@ -14,7 +14,7 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "config",
     "chain",
     "kv",
@@ -26,6 +26,7 @@ const FILES: [&str; 11] = [
     "audit",
     "transaction",
     "quota",
+    "standby",
 ];
 
 /// Rare and large variants. Unboxed, they would enlarge every message of a pipe or a link.

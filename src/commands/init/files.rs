@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
-use catena_security::KeyPairFiles;
 use catena_security::issue::{Authority, Issued, Validity};
+use catena_security::{CertificateInfo, KeyPairFiles};
 use toml::Value;
 
 use super::existing::{Existing, Role, listener};
+use super::new_cluster::load_ca;
 use super::plan::{NewProcess, Plan};
 use crate::cert_dir::{
     CertDir, ca_files, cluster_of, first_certificate, identity_files, tls_file_keys,
@@ -98,10 +99,20 @@ pub(super) fn of(
         );
     }
     if plan.is_secure() {
-        let issuer = match plan.new_cluster.and_then(|cluster| cluster.valid_for) {
-            Some(valid_for) => Issuer::create(plan.existing.cluster, valid_for, &mut files)?,
-            None => Issuer::load(plan, warnings)?,
+        let cluster = plan.existing.cluster;
+        let issuer = match plan.new_cluster.map(|new| (new.valid_for, &new.ca_dir)) {
+            Some((Some(valid_for), None)) => Issuer::create(cluster, valid_for)?,
+            Some((Some(valid_for), Some(dir))) => Issuer::share(dir, cluster, valid_for)?,
+            _ => Issuer::load(plan)?,
         };
+        if issuer.validity.until > issuer.authority.info().not_after {
+            let text =
+                "the certificates outlive their CA: `catena cert ca --rotate` creates a new one";
+            warnings.push(text.to_owned());
+        }
+        if plan.new_cluster.is_some() {
+            issuer.add_cluster_files(&mut files)?;
+        }
         issuer.add_host_files(plan, &mut files)?;
     }
     if plan.new_cluster.is_some() {
@@ -121,16 +132,11 @@ struct Issuer {
 }
 
 impl Issuer {
-    /// Creates a CA, and adds its files and the certificate of an admin.
-    fn create(cluster: ClusterId, valid_for: Duration, files: &mut Files) -> Result<Self, Failure> {
-        let (validity, certs) = (Validity::from_now(valid_for), Path::new(CERTS));
+    /// Creates a CA.
+    fn create(cluster: ClusterId, valid_for: Duration) -> Result<Self, Failure> {
+        let validity = Validity::from_now(valid_for);
         let ca = Authority::create(cluster, Validity::from_now(valid_for.max(CA_VALIDITY_MIN)));
         let (authority, ca) = ca.map_err(failed)?;
-        files.add_pair(ca_files(certs), &ca);
-        files.add(Path::new(PROMETHEUS).join(PROMETHEUS_CA), &ca.cert_pem);
-        let admin = admin()?;
-        let issued = authority.issue(&admin, &[], validity).map_err(failed)?;
-        files.add_pair(identity_files(certs, &admin), &issued);
         Ok(Self {
             authority,
             bundle: ca.cert_pem,
@@ -138,8 +144,39 @@ impl Issuer {
         })
     }
 
+    /// Uses the CA of another cluster, in `dir`, for a new one.
+    fn share(dir: &Path, cluster: ClusterId, valid_for: Duration) -> Result<Self, Failure> {
+        let shared = load_ca(dir, Some(cluster))?.for_cluster(cluster);
+        let (authority, own) = shared.map_err(failed)?;
+        let block = |(info, block): (CertificateInfo, String)| match &own {
+            Some(own) if own.info.key == info.key => own.cert_pem.clone(),
+            _ => block,
+        };
+        Ok(Self {
+            authority,
+            bundle: CertDir::open(dir)?
+                .bundle()?
+                .into_iter()
+                .map(block)
+                .collect(),
+            validity: Validity::from_now(valid_for),
+        })
+    }
+
+    /// Adds the files of the CA, and the certificate of an admin.
+    fn add_cluster_files(&self, files: &mut Files) -> Result<(), Failure> {
+        let (certs, admin) = (Path::new(CERTS), admin()?);
+        let ca = ca_files(certs);
+        files.add(ca.cert, &self.bundle);
+        files.add(ca.key, self.authority.key_pem());
+        files.add(Path::new(PROMETHEUS).join(PROMETHEUS_CA), &self.bundle);
+        let issued = self.authority.issue(&admin, &[], self.validity);
+        files.add_pair(identity_files(certs, &admin), &issued.map_err(failed)?);
+        Ok(())
+    }
+
     /// Loads the CA of an existing cluster.
-    fn load(plan: &Plan<'_>, warnings: &mut Vec<String>) -> Result<Self, Failure> {
+    fn load(plan: &Plan<'_>) -> Result<Self, Failure> {
         let existing = plan.existing;
         let dir = existing.dir.join(CERTS);
         let help = format!("put the cluster's ca.pem and ca.key in {}", dir.display());
@@ -152,11 +189,6 @@ impl Issuer {
         }
         let valid_for = plan.valid_for.or_else(|| newest_period(existing, &certs));
         let validity = Validity::from_now(valid_for.unwrap_or(VALID_FOR_DEFAULT));
-        if validity.until > authority.info().not_after {
-            let text =
-                "the certificates outlive their CA: `catena cert ca --rotate` creates a new one";
-            warnings.push(text.to_owned());
-        }
         Ok(Self {
             authority,
             // During a rotation, a new host must trust the old CA too.

@@ -51,6 +51,7 @@ Examples:
   catena init 10.0.0.1,10.0.0.2,10.0.0.3 --zones a,b,c --split-keys g,p
   catena init db{1..9}.example.com --masters m1,m2,m3 --shards 32 --dir prod
   catena init db1 db2 db3 --resp-port 6379 --etcd-port 2379
+  catena init dr1 dr2 dr3 --dir standby --ca-dir catena-cluster/certs
   catena init \"$(cat hosts.txt)\" --output json")]
 #[command(mut_arg(host::HOST_LIST_ID, |hosts| hosts.required(true)))]
 pub(crate) struct Args {
@@ -100,8 +101,15 @@ pub(crate) struct Args {
     /// Validity period of the certificates; the CA lasts at least 10 years
     #[arg(long, value_name = "DURATION", default_value = "1y", value_parser = arguments::duration)]
     valid_for: Duration,
+    /// Directory with the ca.pem and ca.key of another cluster, such as a standby's primary. Its CA
+    /// issues the certificates, so that its clients trust the new cluster [default: a new CA]
+    #[arg(long, value_name = "DIR", value_parser = arguments::path())]
+    ca_dir: Option<PathBuf>,
+    /// With --ca-dir, also accept the certificates of that cluster's users, but not of its admins
+    #[arg(long, requires = "ca_dir")]
+    accept_users: bool,
     /// Use no TLS and no credentials: anyone who reaches a port has full access
-    #[arg(long, conflicts_with = "valid_for")]
+    #[arg(long, conflicts_with_all = ["valid_for", "ca_dir"])]
     plaintext: bool,
 }
 

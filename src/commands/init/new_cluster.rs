@@ -1,13 +1,16 @@
 //! The options that `catena init` gives a whole cluster. Later hosts inherit theirs from its files.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use catena_proto::ids::ClusterId;
 use catena_proto::settings::{SETTINGS, Settings};
+use catena_security::issue::Authority;
 use toml::{Table, Value};
 
 use super::Args;
 use super::existing::Role;
+use crate::cert_dir::ca_files;
 use crate::cli::exit::Failure;
 use crate::config::settings_file;
 use crate::serve::{self, MASTER_PORT, NODE_PORT, REPLICAS_DEFAULT};
@@ -37,6 +40,10 @@ pub(super) struct NewCluster {
     pub(super) ipv6: bool,
     /// The validity period of the certificates; `None` for a cluster without TLS.
     pub(super) valid_for: Option<Duration>,
+    /// The directory of another cluster's CA, which takes the place of a new one.
+    pub(super) ca_dir: Option<PathBuf>,
+    /// The cluster whose users' certificates are accepted too.
+    users_of: Option<ClusterId>,
 }
 
 impl NewCluster {
@@ -50,6 +57,7 @@ impl NewCluster {
             let help = "list more hosts, or use fewer replicas";
             return Err(Failure::usage(format!("--replicas {replicas}"), why, help));
         }
+        let accepted = args.ca_dir.as_deref().filter(|_| args.accept_users);
         Ok(Self {
             cluster,
             nodes,
@@ -65,6 +73,10 @@ impl NewCluster {
             etcd_port: client_port("--etcd-port", args.etcd_port, args.resp_port)?,
             ipv6: args.ipv6,
             valid_for: (!args.plaintext).then_some(args.valid_for),
+            ca_dir: args.ca_dir.clone(),
+            users_of: accepted
+                .map(|dir| load_ca(dir, None).map(|ca| ca.cluster()))
+                .transpose()?,
         })
     }
 
@@ -85,6 +97,7 @@ impl NewCluster {
             ("snapshot_store", self.snapshot_store.clone()),
             ("tls", is_secure.then(|| "require".into())),
             ("auth", is_secure.then(|| "enforce".into())),
+            ("tls_users_of", self.users_of.map(|id| id.to_string())),
         ];
         if role == Role::Node {
             keys.extend([
@@ -161,6 +174,13 @@ impl NewCluster {
         );
         warnings
     }
+}
+
+/// Loads the CA of `--ca-dir`, for `cluster` or else for the one that it records.
+pub(super) fn load_ca(dir: &Path, cluster: Option<ClusterId>) -> Result<Authority, Failure> {
+    let help = "pass the directory with the other cluster's ca.pem and ca.key, such as \
+                catena-cluster/certs; for a CA from elsewhere, set `tls_users_of` yourself";
+    Authority::load(&ca_files(dir), cluster).map_err(|why| Failure::local("--ca-dir", why, help))
 }
 
 /// Returns a port for Redis or etcd clients, which must differ from `other` and from the ports of

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use catena_input::quantity;
 use catena_proto::access::Identity;
+use catena_proto::ids::ClusterId;
 use catena_security::{
     AuthMode, EXPIRY_WARNING_DEFAULT, KeyPairFiles, SecurityConfig, TlsFiles, TlsMode,
 };
@@ -12,7 +13,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::{bad_config, expand_path, key};
 use crate::cli::exit::Failure;
-use crate::config::schema::SecurityKeys;
+use crate::config::schema::{self, SecurityKeys};
 
 const HEADING: &str = "Security options";
 /// The name of the deny file in the data directory, unless `deny_file` is set.
@@ -48,6 +49,11 @@ pub(crate) struct SecurityFlags {
     /// PEM file with further CAs that vouch only for users [default: none]
     #[arg(long, env = "CATENA_TLS_USER_CA", value_name = "FILE", help_heading = HEADING)]
     tls_user_ca: Option<PathBuf>,
+    /// Also accept the certificates of the users of this cluster, such as a standby's primary; those
+    /// of its admins, nodes and masters stay invalid [default: none]
+    #[arg(long, env = "CATENA_TLS_USERS_OF", value_name = "CLUSTER_ID", help_heading = HEADING,
+          value_parser = schema::cluster_id)]
+    tls_users_of: Option<ClusterId>,
     /// PEM file with the certificate to show to clients, such as one from a public CA [default:
     /// --tls-cert]
     #[arg(long, env = "CATENA_TLS_SERVER_CERT", value_name = "FILE", help_heading = HEADING)]
@@ -106,6 +112,12 @@ pub(super) fn resolve(
         file.tls_expiry_warning,
         quantity::duration,
     )?;
+    let users_of = key(
+        "tls_users_of",
+        flags.tls_users_of,
+        file.tls_users_of,
+        schema::cluster_id,
+    )?;
     let pem_files = [
         ("tls_dir", flags.tls_dir.or(file.tls_dir)),
         ("tls_cert", flags.tls_cert.or(file.tls_cert)),
@@ -133,7 +145,7 @@ pub(super) fn resolve(
             ));
         }
         (Some(TlsMode::Off), _) | (_, None) => None,
-        _ => Some(tls_files(pem_files, me, warnings)?),
+        _ => Some(tls_files(pem_files, users_of, me, warnings)?),
     };
     let deny_file = expand_path("deny_file", flags.deny_file.or(file.deny_file), warnings)?;
     let config = SecurityConfig {
@@ -152,6 +164,7 @@ pub(super) fn resolve(
 /// Expands the paths, and checks that none is missing.
 fn tls_files(
     given: [(&str, Option<PathBuf>); 7],
+    users_of: Option<ClusterId>,
     me: &Identity,
     warnings: &mut Vec<String>,
 ) -> Result<TlsFiles, Failure> {
@@ -185,6 +198,7 @@ fn tls_files(
         own,
         ca: ca.ok_or_else(|| missing("tls_ca", "for TLS"))?,
         user_ca: user_ca?,
+        users_of,
         server,
     })
 }

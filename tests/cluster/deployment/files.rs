@@ -93,6 +93,28 @@ fn options_reach_the_config_files() {
 }
 
 #[test]
+fn a_standby_gets_its_primarys_ca_and_an_id_of_its_own() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    catena(scratch.path(), "init a --dir primary").ended(0);
+    catena(
+        scratch.path(),
+        "init b --dir standby --ca-dir primary/certs --accept-users",
+    )
+    .ended(0);
+    let [primary, standby] = ["primary", "standby"].map(|dir| contents(&scratch.path().join(dir)));
+    assert_eq!(standby["certs/ca.key"], primary["certs/ca.key"]);
+    let [theirs, ours] = [&primary["hosts/a/node.toml"], &standby["hosts/b/node.toml"]]
+        .map(|text| text.parse::<toml::Table>().expect("TOML"));
+    assert_ne!(ours["cluster_id"], theirs["cluster_id"]);
+    assert_eq!(ours["tls_users_of"], theirs["cluster_id"]);
+    catena(
+        scratch.path(),
+        "init b --dir other --ca-dir primary/hosts/a",
+    )
+    .ended(1);
+}
+
+#[test]
 fn nothing_is_overwritten() {
     let scratch = tempfile::tempdir().expect("a directory");
     catena(scratch.path(), "init a b c --dir .").ended(0);

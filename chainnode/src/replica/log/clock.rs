@@ -54,6 +54,11 @@ impl LogClock {
         *self = Self::new(self.newest, now);
     }
 
+    /// Lets no time pass until `now`.
+    pub(in crate::replica) const fn hold(&mut self, now: Mono) {
+        (self.since, self.until) = (now, now);
+    }
+
     pub(in crate::replica) const fn newest(&self) -> LogTime {
         self.newest
     }

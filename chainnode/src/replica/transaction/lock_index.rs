@@ -159,6 +159,7 @@ pub(super) fn locks_of(command: &Command) -> LockSet {
         Command::Batch(batch) => locks_of_batch(batch, &[]),
         Command::Transaction(transaction) => locks_of_batch(&transaction.batch, &[]),
         Command::LoadRows(rows) => exclusive_locks(rows.iter().map(|row| &row.key)),
+        Command::MirrorRows(mirror) => exclusive_locks(mirror.rows.iter().map(|row| &row.key)),
         Command::Turn(GrantRequest::Turn(turn)) => turn.locks.clone(),
         Command::Turn(GrantRequest::Stamp { .. })
         | Command::OpenSession

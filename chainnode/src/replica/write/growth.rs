@@ -101,6 +101,11 @@ impl<'a> Proposal<'a> {
                     visit(&row.key, (row.key.len() + row.value.len()) as u64);
                 }
             }
+            (Self::Command(Command::MirrorRows(mirror)), _) => {
+                for change in &mirror.rows {
+                    visit(&change.key, change.bytes() as u64);
+                }
+            }
             _ => {}
         }
     }

@@ -219,6 +219,7 @@ impl Writer<'_> {
         {
             return Ok(None);
         }
+        self.check_mode(&request.command)?;
         if let Some(refusal) = self.floor_refusal.clone() {
             let reply = self.read_without_record(&request)?;
             out.replies.push(reply.ok_or(refusal)?);
@@ -303,16 +304,19 @@ impl Writer<'_> {
                     SessionChange::Close(session),
                 )
             }
-            Command::RaiseVersions(floor) => {
-                let committed_at = self.raise_versions(floor)?;
+            Command::RaiseVersions(raise) => {
+                let committed_at = self.raise_versions(raise)?;
                 // V1: a raise logs at most a skip. It stores no result in the session, because
                 // repeating it changes nothing.
-                let outcome = Outcome::Written { version: floor };
+                let outcome = Outcome::Written {
+                    version: raise.floor,
+                };
                 return Ok(Some((committed_at, outcome, None)));
             }
             Command::LoadRows(rows) => {
                 self.load_record(request.id, rows, request.prior.as_ref())?
             }
+            Command::MirrorRows(mirror) => self.mirror_record(request.id, mirror)?,
             Command::Turn(_) => unreachable!("Q2: the queue grants a turn, and logs nothing"),
         };
         let outcome = record.outcome;

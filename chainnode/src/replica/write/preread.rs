@@ -175,7 +175,10 @@ fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, u
             .delivered()
             .iter()
             .for_each(|key| need(key, ROW_BYTES_MAX)),
-        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {}
+        Command::OpenSession
+        | Command::CloseSession(_)
+        | Command::RaiseVersions(_)
+        | Command::MirrorRows(_) => {}
     }
     keys
 }

@@ -9,6 +9,7 @@ use catena_proto::errors::{
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::range::printable;
 use catena_proto::refusal_marks::over_quota;
+use catena_proto::standby::refusal_of_former_primary;
 
 /// The retry delay suggested to a client after an overload: a few group commits.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -197,6 +198,18 @@ pub enum Refusal {
         /// The end of the log.
         last: Seq,
     },
+    /// Only a standby replaces rows with those of a backup (rule V4). The request was not executed.
+    #[error("this node is not in a standby, so it mirrors no rows: see `catena status`")]
+    NoStandby,
+    /// The log has reached the limit of a follower (rule V4). The request was not executed.
+    #[error("shard {shard} has passed the limit of this follower, which must take over again")]
+    FollowerReplaced {
+        /// The shard that refused the request.
+        shard: ShardId,
+    },
+    /// The cluster has been stopped for its standby (rule V5). The request was not executed.
+    #[error("{}", refusal_of_former_primary().message)]
+    FormerPrimary,
     /// The keys of a transaction are in too many shards. The request was not executed.
     #[error("the batch has keys in too many shards: divide it into several")]
     TooManyShards,
@@ -249,6 +262,7 @@ impl Refusal {
             | Self::TurnRanOut { .. }
             | Self::ReadAgain => Reason::NotReady,
             Self::OverQuota { prefix } => return over_quota(prefix),
+            Self::FormerPrimary => return refusal_of_former_primary(),
             Self::Overloaded { .. } | Self::LogFull { .. } | Self::AwaitsQuota { .. } => {
                 Reason::Overloaded
             }
@@ -270,6 +284,8 @@ impl Refusal {
             | Self::TooManyShards
             | Self::PartTooLarge { .. }
             | Self::FloorTooHigh { .. }
+            | Self::NoStandby
+            | Self::FollowerReplaced { .. }
             | Self::VersionOutOfRange { .. } => Reason::Invalid,
             Self::ReadOnly { .. } => Reason::ReadOnly,
             Self::Interrupted => Reason::Interrupted,

@@ -206,6 +206,9 @@ pub(super) fn need_of(
         (_, Some(batch)) => !only_deletes_and_renews(batch, rows, mutant)?,
         (Proposal::Command(Command::Write { op, .. }), _) => *op != WriteOp::Delete,
         (Proposal::Command(Command::LoadRows(rows)), _) => !rows.is_empty(),
+        (Proposal::Command(Command::MirrorRows(mirror)), _) => {
+            mirror.rows.iter().any(|change| change.row.is_some())
+        }
         _ => false,
     };
     let whole = proposal.transaction();

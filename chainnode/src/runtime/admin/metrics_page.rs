@@ -29,6 +29,7 @@ use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::{Metrics, ShardLabel, StageCpu};
 use crate::runtime::control::alarms::{FENCED, OverdueLock, TRANSACTION_BLOCKED, node_alarms};
+use crate::runtime::standby;
 use crate::runtime::state::meter::Meter;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::signals::ControlSignals;
@@ -95,7 +96,10 @@ fn sample_alarms(
         &*ctx.storage.engine,
         &ctx.topology,
     );
-    let names = alarms.iter().map(|alarm| alarm.name);
+    let alarms = alarms
+        .into_iter()
+        .chain(standby::alarms(&ctx.topology.mode));
+    let names = alarms.map(|alarm| alarm.name);
     let names = names.chain(std::iter::repeat_n(FENCED, fenced_replicas));
     let names = names.chain(std::iter::repeat_n(TRANSACTION_BLOCKED, blocked_heads));
     register_alarms(registry, &[DISK_LOW, DISK_FULL, FENCED], names);
@@ -200,6 +204,12 @@ fn render(ctx: &MetricsContext, counters: &mut TransactionCounters) -> String {
     totals.register(&mut registry);
     transactions.register(counters, &mut registry);
     sample_alarms(ctx, totals.fenced, blocked_heads, &mut registry);
+    if let Some(progress) = standby::status(&ctx.topology.mode) {
+        let help =
+            "Age of the primary's state that this standby has, or of its load of a full copy";
+        let lag = Duration::from_millis(progress.lag_ms).as_secs_f64();
+        registry.register("standby_lag_seconds", help, ConstGauge::new(lag));
+    }
     let stats = ctx.storage.engine.stats();
     register_engine_metrics(stats, &mut registry);
     register_threads(&metrics.cpu, stats, &mut registry);

@@ -20,6 +20,7 @@ use crate::runtime::base::metrics::Metrics;
 use crate::runtime::control::alarms;
 use crate::runtime::peer::duplicates;
 use crate::runtime::peer::duplicates::Duplicates;
+use crate::runtime::standby;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::misrouted::check_cluster_id;
 use crate::runtime::state::settings::CurrentSettings;
@@ -88,7 +89,9 @@ impl wire::admin_server::Admin for AdminService {
             let lock = alarms::OverdueLock::of(&shard.replica.read(), &config)?;
             Some(lock.alarm(shard.id))
         });
-        let others = others.chain(locks).map(|alarm| wire::Alarm {
+        let mode = &ctx.topology.mode;
+        let others = others.chain(locks).chain(standby::alarms(mode));
+        let others = others.map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,
             detail: alarm.detail,
@@ -113,6 +116,9 @@ impl wire::admin_server::Admin for AdminService {
             usage: Some(usage(ctx)),
             etcd_namespace: etcd.map(|it| it.namespace.clone()).unwrap_or_default(),
             etcd_request_bytes_max: etcd.map_or(0, |it| it.request_bytes_max),
+            now_ms: clock::wall_ms(),
+            standby: standby::status(mode),
+            fence_ms: mode.fence_ms().unwrap_or(0),
             backup: Some(
                 ctx.backup
                     .as_deref()
@@ -300,6 +306,7 @@ fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
         }),
         copied_log_bytes: status.copied.log_bytes,
         copied_state_bytes: status.copied.state_bytes,
+        has_stopped_writes: replica.has_stopped_writes(clock::now()),
         usage: shard.load(&replica).as_ref().map(Into::into),
         lag_ms: lag.map_or(0, |lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX)),
     })

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_proto::call::CallBody;
-use catena_proto::errors::Reason;
+use catena_proto::errors::{Detail, Reason, Refusal};
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_security::Security;
@@ -404,9 +404,9 @@ impl StatsRecorder {
     }
 
     /// Counts a refusal as a failure if the node is at fault, and not the request or its route.
-    pub(crate) fn record_refusal(&self, reason: Reason) {
+    pub(crate) fn record_refusal(&self, refusal: &Refusal) {
         let is_node_fault = matches!(
-            reason,
+            refusal.reason,
             Reason::NotReady
                 | Reason::Overloaded
                 | Reason::Deadline
@@ -414,7 +414,7 @@ impl StatsRecorder {
                 | Reason::ReadOnly
                 | Reason::Internal
         );
-        if is_node_fault {
+        if is_node_fault && !refusal.has_detail(&Detail::NotPrimary) {
             self.failed.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -492,7 +492,9 @@ impl Op {
             Command::Batch(_) | Command::Transaction(_) => Self::Batch,
             Command::OpenSession => Self::OpenSession,
             Command::CloseSession(_) => Self::CloseSession,
-            Command::RaiseVersions(_) | Command::LoadRows(_) => Self::Restore,
+            Command::RaiseVersions(_) | Command::LoadRows(_) | Command::MirrorRows(_) => {
+                Self::Restore
+            }
             Command::Turn(_) => Self::Turn,
         }
     }

@@ -326,6 +326,7 @@ impl ConfigStore {
             // A leftover file has no effect once a newer config is stored.
             let _ = std::fs::remove_file(self.dir.join(RESTORE_FENCE_FILE));
         }
+        self.ctx.topology.mode.configure(next.standby);
         let next = Arc::new(next);
         *self.ctx.topology.config.write() = Arc::clone(&next);
         if self.fault_switch.is_off() {

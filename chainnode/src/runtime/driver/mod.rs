@@ -210,6 +210,7 @@ impl Driver {
                     }
                     Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
                     Work::Config(config) => self.on_config(&config),
+                    Work::Mode => self.pass_settings(),
                     Work::Forget(shards) => self.forget(&shards),
                     Work::DiskSpace => self.on_disk_space(),
                     Work::Leave(mode, done) => {
@@ -307,7 +308,7 @@ impl Driver {
         found.1.seal = Seal::new(self.ctx.identity.cluster.to_bytes());
         found.1.staged = self.staged.remove(&shard);
         let id = self.ctx.identity.replica_identity(shard);
-        let settings = self.ctx.settings.for_replica();
+        let settings = self.ctx.settings.for_replica(self.ctx.topology.mode.get());
         let replica = Replica::start(id, settings, found, None, clock::now(), &mut self.round.out);
         let recovered = replica.newest_config().map(|chain| chain.recovered);
         let handle = Arc::new(Shard::new(shard, replica));
@@ -637,16 +638,20 @@ impl Driver {
         {
             self.stop_orphans();
         }
-        let settings = self.ctx.settings.for_replica();
-        self.step_all(|| Input::Settings(settings));
+        self.pass_settings();
         let room = self.memory_per_replica();
         self.window
             .set_limits(room.pending, self.ctx.admission.writes_bytes());
         self.step_all(|| Input::Room(room));
-        self.step_all(|| Input::Quota(QuotaInput::Limits(Limit::all_of(&config.quotas))));
+        self.step_all(|| Input::Quota(QuotaInput::Limits(Limit::all_of(config))));
         self.ctx.quotas.configured.notify_one();
         self.on_disk_space();
         self.chains_changed = true;
+    }
+
+    fn pass_settings(&mut self) {
+        let settings = self.ctx.settings.for_replica(self.ctx.topology.mode.get());
+        self.step_all(|| Input::Settings(settings));
     }
 
     /// Recomputes the set of peers from both the cluster config and the replicas' configs, since

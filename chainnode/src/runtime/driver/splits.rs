@@ -33,7 +33,7 @@ impl Host for Driver {
         self.pass_floor(shard, &config);
         for input in [
             Input::Room(self.memory_per_replica()),
-            Input::Quota(QuotaInput::Limits(Limit::all_of(&config.quotas))),
+            Input::Quota(QuotaInput::Limits(Limit::all_of(&config))),
             Input::ReserveRoom(self.reserve_room_bytes),
             Input::ReadOnly(space.level == SpaceLevel::Full),
             Input::LogFull(space.log_full),

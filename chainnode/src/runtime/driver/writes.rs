@@ -294,6 +294,7 @@ pub(super) fn in_steps(requests: Vec<Submission>) -> impl Iterator<Item = Vec<Su
         let last = rest.as_slice().iter().position(|submission| {
             writes += match &submission.request.command {
                 Command::LoadRows(rows) => rows.len(),
+                Command::MirrorRows(mirror) => mirror.rows.len(),
                 command => batch_of(command).map_or(1, |batch| batch.count().max(1)),
             };
             writes >= STEP_WRITES

@@ -33,6 +33,7 @@ use crate::runtime::server::ServerContext;
 use crate::runtime::server::budget::ResponseBudget;
 use crate::runtime::server::bulk::BulkQueue;
 use crate::runtime::server::unary::large_keys::{HEAVY_GETS_KIB, LargeKeys};
+use crate::runtime::standby;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::{AliveGuard, EtcdHandle, Lifecycle};
 use crate::runtime::state::misrouted::Refusals;
@@ -113,6 +114,7 @@ impl Components {
             settings_store,
             access,
         } = loaded;
+        standby::load_fence(&storage, &topology.mode);
         let admission = AdmissionLimits::of_this_process();
         let metrics = Metrics::default();
         metrics.register_security(&access.security);

@@ -366,6 +366,12 @@ impl RunningNode {
         self.ctx.lifecycle.is_cut_off.subscribe()
     }
 
+    /// Returns a flag that is true while the cluster is a standby.
+    #[must_use]
+    pub fn is_standby(&self) -> watch::Receiver<bool> {
+        self.ctx.topology.mode.subscribe()
+    }
+
     /// Returns the source of pipes for clients in this process.
     #[must_use]
     pub fn local_pipes(&self) -> LocalPipes {

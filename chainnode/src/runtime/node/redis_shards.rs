@@ -8,6 +8,7 @@ use bytes::Bytes;
 use catena_composite::{DATABASE_ROWS, may_be_header};
 use catena_proto::level::Level;
 use catena_proto::range::KeyRange;
+use catena_proto::standby::ClusterMode;
 
 use super::RunningNode;
 use crate::engine::{EngineError, PageLimit, View};
@@ -40,9 +41,13 @@ impl RedisShards {
         }
     }
 
-    /// Returns each shard's part of the databases, and the number of times that it has changed.
+    /// Returns each shard's part of the databases, and the number of times that it has changed. A
+    /// cluster that accepts no writes has none.
     #[must_use]
     pub fn list(&self) -> BTreeMap<KeyRange, u64> {
+        if self.topology.mode.get() != ClusterMode::Open {
+            return BTreeMap::new();
+        }
         let part = |shard: Arc<Shard>| {
             let replica = shard.replica.read();
             let chain = replica.synced_chain().filter(|_| replica.is_head())?;

@@ -10,6 +10,7 @@ use catena_proto::ids::{Seq, ShardId};
 use catena_security::TlsMode;
 use catena_snapshots::SnapshotStore;
 use catena_wal::{LogOptions, RealDisk};
+use futures::future::OptionFuture;
 
 use super::StartError;
 use super::components::Components;
@@ -27,6 +28,7 @@ use crate::runtime::peer::{
     access_gossip, duplicates, isolation, light_clients, liveness, shared_requests,
 };
 use crate::runtime::read::probe;
+use crate::runtime::standby::StandbyContext;
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::SegmentAges;
@@ -201,6 +203,7 @@ pub(super) fn start_background(
     duplicates::spawn(&parts.peer_context());
     update_own_address(parts, configs);
     start_access_tasks(parts);
+    start_standby_tasks(parts);
     if let Some(store) = store {
         essential::spawn("snapshot store", Arc::clone(configs).follow_store(store));
     }
@@ -282,6 +285,26 @@ pub(super) fn start_background(
             lifecycle
                 .sleep(clock::until_next(liveness::TICK_EVERY))
                 .await;
+        }
+    });
+}
+
+/// Starts the task that reads a standby's progress, and looks for a primary's fence.
+fn start_standby_tasks(parts: &Components) {
+    let ctx = StandbyContext {
+        security: parts.security.clone(),
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        inbox: Arc::clone(&parts.inbox),
+        storage: Arc::clone(&parts.storage),
+    };
+    let backup = parts.backup.clone();
+    essential::spawn("standby", async move {
+        let fences = OptionFuture::from(backup.as_deref().map(|backup| ctx.obey_fences(backup)));
+        tokio::select! {
+            biased;
+            () = ctx.lifecycle.closed() => {}
+            _ = async { tokio::join!(ctx.read_progress(), fences) } => {}
         }
     });
 }

@@ -153,7 +153,7 @@ impl ReadPath {
                 .metrics
                 .stats
                 .record_reads(1, clock::now().since(began)),
-            Err(refusal) => self.metrics.stats.record_refusal(refusal.reason),
+            Err(refusal) => self.metrics.stats.record_refusal(refusal),
         }
         read
     }

@@ -25,8 +25,10 @@ use catena_proto::call::{
 };
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::Seq;
 use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
+use catena_proto::standby::refusal_of_standby;
 use catena_proto::transaction::batch_of;
 use catena_proto::watch::WatchCall;
 use catena_security::{AuthMode, Caller, Permissions, Security, client_number};
@@ -211,6 +213,16 @@ impl ServerContext {
     ) -> Result<Admitted<T>, Refusal> {
         if let Some(command) = request.command_mut() {
             spare_swept_rows(command, || self.seal());
+        }
+        if self.topology.mode.is_standby() {
+            // The follower may do what a restore may.
+            let restore = Command::RaiseVersions(Seq::ZERO.into());
+            request.each_action(|_| {
+                if !sender.caller.claims_follower() {
+                    return Err(refusal_of_standby());
+                }
+                check_grants(Action::Command(&restore))
+            })?;
         }
         let verdict = request.each_action(|action| match action {
             Action::Command(command) => {

@@ -114,7 +114,7 @@ impl wire::audit_server::Audit for KvService {
                     .unwrap_or_else(|| range.start.clone()),
                 op: WriteOp::Delete,
             },
-            OperationKind::Restore => Command::RaiseVersions(Seq::ZERO),
+            OperationKind::Restore => Command::RaiseVersions(Seq::ZERO.into()),
             OperationKind::Unspecified => return Err(invalid("`kind` is missing: set it")),
         };
         if range.is_empty() {

@@ -50,7 +50,7 @@ pub(super) fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> + Clone
         // A turn only reserves its keys, so no order holds between it and a write.
         Command::OpenSession | Command::CloseSession(_) | Command::Turn(_) => (None, None),
         // The rows of a restore are no client's.
-        Command::RaiseVersions(_) | Command::LoadRows(_) => (None, None),
+        Command::RaiseVersions(_) | Command::LoadRows(_) | Command::MirrorRows(_) => (None, None),
     };
     key.into_iter()
         .chain(batch.into_iter().flat_map(|batch| batch.keys()))

@@ -37,7 +37,7 @@ fn op_of(path: &str) -> Option<Op> {
         "OpenSession" => Op::OpenSession,
         "CloseSession" => Op::CloseSession,
         "Routes" => Op::Routes,
-        "RaiseVersions" | "LoadRows" => Op::Restore,
+        "RaiseVersions" | "LoadRows" | "MirrorRows" => Op::Restore,
         "Take" => Op::Turn,
         "Pipe" => Op::Pipe,
         _ => return None,

@@ -18,6 +18,7 @@ pub(super) fn bytes_of(command: &Command) -> usize {
         Command::Batch(batch) => batch.bytes(),
         Command::Transaction(whole) => whole.bytes(),
         Command::LoadRows(rows) => rows.iter().map(|row| row.bytes()).sum(),
+        Command::MirrorRows(mirror) => mirror.rows.iter().map(|row| row.bytes()).sum(),
         Command::Turn(GrantRequest::Stamp { key, .. }) => key.len(),
         Command::Turn(_)
         | Command::RaiseVersions(_)

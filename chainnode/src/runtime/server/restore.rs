@@ -1,12 +1,14 @@
-//! The `Restore` service, which loads rows from a backup (rules V1, V2).
+//! The `Restore` service, which loads rows from a backup (rules V1, V2, V4).
 //!
 //! Its calls are never forwarded: a node other than the head returns the route.
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use catena_proto::call::Header;
 use catena_proto::config::ChainConfig;
 use catena_proto::op::{Command, RequestId};
-use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall};
+use catena_proto::restore::{LoadRowsCall, MirrorRowsCall, RaiseVersionsCall};
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
 
@@ -33,6 +35,22 @@ impl KvService {
         let response = self.decide(chain.shard, request, command, by).await;
         response.map(Response::new)
     }
+
+    /// Executes a command that writes rows, of which `first` is the first key.
+    async fn load(
+        &self,
+        (header, request): (Header, Option<RequestId>),
+        first: Option<Bytes>,
+        command: Command,
+        by: &Requester,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        let command = self.ctx.admit(&by.sender, command)?;
+        self.check(header.cluster)?;
+        let span = BACKLOG_WAIT_MAX.min(clock::until(by.deadline) / 2);
+        self.ctx.reads.storage.backlog.wait_for_room(span).await;
+        let chain = self.chain_of(&first.unwrap_or_default())?;
+        self.execute_at_head(&chain, request, command, by).await
+    }
 }
 
 #[tonic::async_trait]
@@ -43,7 +61,7 @@ impl wire::restore_server::Restore for KvService {
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let by = &Requester::of(&request);
         let call = RaiseVersionsCall::try_from(request.into_inner()).map_err(invalid)?;
-        let command = Command::RaiseVersions(call.floor);
+        let command = Command::RaiseVersions(call.raise);
         let command = self.ctx.admit(&by.sender, command)?;
         self.check(call.header.cluster)?;
         let chain = self.chain_of_shard(call.shard)?;
@@ -72,12 +90,19 @@ impl wire::restore_server::Restore for KvService {
         let call = LoadRowsCall::try_from(request.into_inner()).map_err(invalid)?;
         let first = call.rows.first().map(|row| row.key.clone());
         let command = Command::LoadRows(call.rows);
-        let command = self.ctx.admit(&by.sender, command)?;
-        self.check(call.header.cluster)?;
-        let span = BACKLOG_WAIT_MAX.min(clock::until(by.deadline) / 2);
-        self.ctx.reads.storage.backlog.wait_for_room(span).await;
-        let chain = self.chain_of(&first.unwrap_or_default())?;
-        self.execute_at_head(&chain, call.request, command, by)
+        self.load((call.header, call.request), first, command, by)
+            .await
+    }
+
+    async fn mirror_rows(
+        &self,
+        request: Request<wire::MirrorRowsRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        let by = &Requester::of(&request);
+        let call = MirrorRowsCall::try_from(request.into_inner()).map_err(invalid)?;
+        let first = call.mirror.rows.first().map(|row| row.key.clone());
+        let command = Command::MirrorRows(call.mirror);
+        self.load((call.header, call.request), first, command, by)
             .await
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod channels;
 pub(crate) mod lifecycle;
 pub(crate) mod meter;
 pub(crate) mod misrouted;
+pub(crate) mod mode;
 pub(crate) mod recency;
 pub(crate) mod replies;
 pub(crate) mod routes;

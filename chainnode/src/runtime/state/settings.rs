@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use catena_proto::config::Settings;
+use catena_proto::standby::ClusterMode;
 use parking_lot::Mutex;
 
 use crate::replica::ReplicaSettings;
@@ -25,12 +26,13 @@ impl CurrentSettings {
     }
 
     /// Returns the settings that replicas use.
-    pub(crate) fn for_replica(&self) -> ReplicaSettings {
+    pub(crate) fn for_replica(&self, mode: ClusterMode) -> ReplicaSettings {
         let settings = self.get();
         ReplicaSettings {
             lease_ms: u32::try_from(settings.lease_ms).unwrap_or(u32::MAX),
             round_ms: u32::try_from(settings.lease_round_ms).unwrap_or(u32::MAX),
             whole_bytes: usize::try_from(settings.append_whole_bytes).unwrap_or(usize::MAX),
+            mode,
         }
     }
 }

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::meter::{Meter, Scope};
+use super::mode::NodeMode;
 use super::recency::Recency;
 use super::routes::{PeerRoutes, Start, StartIndex};
 use crate::replica::Replica;
@@ -126,13 +127,17 @@ pub(crate) struct Topology {
     /// The highest recovery epoch of any local replica.
     recovered_max: AtomicU64,
     pub(crate) recency: Recency,
+    pub(crate) mode: NodeMode,
     /// True if a prefix is full or may soon be. Until then, a plain put takes no lock to find out.
     pub(crate) has_low_quota: AtomicBool,
 }
 
 impl Topology {
     pub(crate) fn new(config: ClusterConfig, source: &'static str) -> Self {
+        let mode = NodeMode::default();
+        mode.configure(config.standby);
         Self {
+            mode,
             shards: RwLock::default(),
             config: RwLock::new(Arc::new(config)),
             config_source: Mutex::new(source),

@@ -40,6 +40,8 @@ pub(crate) enum Work {
     LinkLost { to: NodeId },
     /// The node accepted a newer cluster config.
     Config(Arc<ClusterConfig>),
+    /// A fence has changed the mode of the node.
+    Mode,
     /// The log has no entry left of these replicas, which have ended.
     Forget(Vec<ShardId>),
     /// The disk space plan changed which writes are admitted.

@@ -11,6 +11,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Origin, Seq, SessionId};
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Group, NewValue, Record};
+use catena_proto::standby::ClusterMode;
 use catena_proto::time::Mono;
 use catena_proto::transaction::TransactionRecord;
 
@@ -63,6 +64,10 @@ pub(in crate::sim) type Payload = (Option<Seq>, TransactionRecord);
 /// Checks the safety rules for one shard's replicas and clients.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
+    /// The mode of the shard's replicas.
+    pub(in crate::sim) mode: ClusterMode,
+    /// True if the shard has ever been in a standby, whose rows may be replaced (V4).
+    pub(super) was_standby: bool,
     /// The committed record at each position.
     pub(in crate::sim) committed: BTreeMap<Seq, Committed>,
     /// The committed records that the checks across shards have not seen yet.
@@ -294,12 +299,14 @@ impl Oracle {
 
     /// Records the values that a record writes, resolving append deltas.
     fn note_values(&mut self, seq: Seq, record: &Record) {
+        self.check_mode(seq, record);
         for effect in &record.effects {
             let value = match &effect.value {
                 NewValue::Gone => None,
                 NewValue::Whole(value) => Some(value.clone()),
                 NewValue::Restored { value, version } => {
-                    if let Some(before) = self.value(&effect.key, seq.prev()) {
+                    let before = self.value(&effect.key, seq.prev());
+                    if let Some(before) = before.filter(|_| !self.was_standby) {
                         let what = format!("seq {seq} restores version {version} over {before:?}");
                         self.add_violation("V2: a restored row replaces no row", what);
                     }

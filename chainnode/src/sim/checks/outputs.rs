@@ -77,6 +77,10 @@ impl World {
                 let seq = outcome.version().unwrap_or_default();
                 self.oracle.on_load(rows, seq);
             }
+            if let (Some(Command::MirrorRows(mirror)), Ok(outcome)) = (command, &reply.result) {
+                let seq = outcome.version().unwrap_or_default();
+                self.oracle.on_mirror(mirror, seq);
+            }
             let key = command.and_then(|command| match command {
                 Command::Write { key, .. } => Some(key.clone()),
                 _ => None,

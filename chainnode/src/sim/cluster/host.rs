@@ -9,6 +9,7 @@ use catena_proto::level::Level;
 use catena_proto::message::Body;
 
 use super::world::{SETTINGS, Space, World};
+use crate::replica::ReplicaSettings;
 use crate::replica::{
     Handover, Host, Identity, Input, Outputs, Recovered, Refusal, Replica, Reply, Startup,
 };
@@ -36,6 +37,10 @@ impl Host for NodeHost<'_> {
         let n = self.1;
         self.0.within(shard, |world| {
             let (mutant, now) = (world.mutant, world.clock(n));
+            let settings = ReplicaSettings {
+                mode: world.oracle.mode,
+                ..SETTINGS
+            };
             let node = world.node(n);
             found.1.staged = node.disk.staged.load();
             let id = Identity {
@@ -45,7 +50,7 @@ impl Host for NodeHost<'_> {
                 shard,
             };
             let mut out = Outputs::default();
-            let mut replica = Replica::start(id, SETTINGS, found, mutant, now, &mut out);
+            let mut replica = Replica::start(id, settings, found, mutant, now, &mut out);
             replica.limit_sessions(world.session_limits);
             world.node(n).replica = Some(replica);
             let handovers = std::mem::take(&mut out.handovers);

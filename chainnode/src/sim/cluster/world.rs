@@ -7,6 +7,7 @@ use catena_proto::config::{ChainConfig, KeyRange, Member};
 use catena_proto::ids::{DiskId, NodeId, ShardId};
 use catena_proto::message::{Body, Message};
 use catena_proto::op::{Command, Outcome};
+use catena_proto::standby::ClusterMode;
 use catena_proto::time::Mono;
 
 use super::floors::FloorConfigs;
@@ -40,6 +41,7 @@ pub(in crate::sim) const SETTINGS: ReplicaSettings = ReplicaSettings {
     round_ms: 100,
     // Simulated values are short. With this limit, most appends are logged as deltas.
     whole_bytes: 3,
+    mode: ClusterMode::Open,
 };
 /// A cluster that needs more rounds than this to stabilize has a livelock.
 const STABILIZE_ROUNDS_MAX: usize = 10_000;

@@ -30,8 +30,10 @@
 //! | `rows 1 late\|prompt` | reads the rows of transactions at the next `apply`; at once |
 //! | `rows 1 held`, `rows 1 now` | reads them only on command; gives that command |
 //! | `completed 3`, `settled` | requires an outcome of transaction #3; that no lock or decision remains |
-//! | `at 1 raise FLOOR` | raises the shard's versions (V1) |
+//! | `at 1 raise FLOOR [ELAPSED_MS]` | raises the shard's versions (V1, X2) |
 //! | `at 1 load a v VERSION [TTL_MS] + …` | loads rows with their versions (V2) |
+//! | `mode open\|standby\|read-only` | changes the mode of the shard's replicas |
+//! | `at 1 mirror LIMIT a v VERSION [TTL_MS] + b + …` | replaces and deletes rows of a standby (V4) |
 //! | `deliver 1->2 [N\|all]` | delivers messages |
 //! | `break 1->2` | breaks a stream and drops its messages |
 //! | `persist 1`, `hold 1`, `release 1` | syncs the log; syncs without the completion; delivers it |
@@ -85,6 +87,7 @@ use bytes::Bytes;
 use catena_proto::config::ChainPhase;
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::op::Command;
+use catena_proto::standby::ClusterMode;
 use catena_wal::Fault;
 
 use self::request_syntax::{parse_range, parse_request};
@@ -300,10 +303,23 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
         ["clock", n, ppm] => world.set_clock(number(n)?, ppm.parse().ok()?),
         ["pause", n] => world.pause(number(n)?),
         ["resume", n] => world.resume(number(n)?),
+        ["mode", name] => {
+            let mode = match *name {
+                "open" => ClusterMode::Open,
+                "standby" => ClusterMode::Standby,
+                "read-only" => ClusterMode::ReadOnly,
+                _ => return None,
+            };
+            world.oracle.set_mode(mode);
+            for n in Vec::from_iter(world.nodes.keys().copied()) {
+                world.step(n, Input::Settings(ReplicaSettings { mode, ..SETTINGS }));
+            }
+        }
         ["settings", n, lease_ms, round_ms] => {
             let settings = ReplicaSettings {
                 lease_ms: lease_ms.parse().ok()?,
                 round_ms: round_ms.parse().ok()?,
+                mode: world.oracle.mode,
                 ..SETTINGS
             };
             let n = number(n)?;

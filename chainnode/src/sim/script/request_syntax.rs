@@ -8,7 +8,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
 use catena_proto::markers;
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
-use catena_proto::restore::RestoredRow;
+use catena_proto::restore::{Mirror, MirroredRow, Raise, RestoredRow};
 use catena_proto::transaction::Transaction;
 use catena_proto::turn::{HOLD_MIN, Queueing, Reserve, TurnRequest};
 
@@ -46,7 +46,14 @@ pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
             return Some((id, Command::Transaction(transaction)));
         }
         ["turn", parts @ ..] => return Some((None, Command::Turn(parse_turn(parts)?.into()))),
-        ["raise", floor] => return Some((id, Command::RaiseVersions(Seq::new(number(floor)?)))),
+        ["raise", floor] => {
+            return Some((id, Command::RaiseVersions(Seq::new(number(floor)?).into())));
+        }
+        ["raise", floor, elapsed_ms] => {
+            let (floor, elapsed_ms) = (Seq::new(number(floor)?), number(elapsed_ms)?);
+            return Some((id, Command::RaiseVersions(Raise { floor, elapsed_ms })));
+        }
+        ["mirror", limit, rows @ ..] => return Some((id, parse_mirror(limit, rows)?)),
         ["load", rows @ ..] => return Some((id, Command::LoadRows(parse_rows(rows)?))),
         ["open"] => return Some((id, Command::OpenSession)),
         ["close", session] => {
@@ -117,6 +124,22 @@ fn parse_rows(words: &[&str]) -> Option<Vec<RestoredRow>> {
     let rows = words.split(|word| *word == "+").map(row);
     let rows: Vec<RestoredRow> = rows.collect::<Option<_>>()?;
     rows.is_sorted_by(|a, b| a.key < b.key).then_some(rows)
+}
+
+/// Parses rows as [`parse_rows`] does. A key without a value is deleted.
+fn parse_mirror(limit: &str, words: &[&str]) -> Option<Command> {
+    let change = |words: &[&str]| match words {
+        [key] => Some(MirroredRow {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            row: None,
+        }),
+        _ => parse_rows(words)?.pop().map(Into::into),
+    };
+    let rows = words.split(|word| *word == "+").map(change);
+    Some(Command::MirrorRows(Mirror {
+        rows: rows.collect::<Option<_>>()?,
+        limit: Seq::new(number(limit)?),
+    }))
 }
 
 /// Parses `a..f`. An empty end means no bound.

@@ -25,7 +25,9 @@ mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::quota::{Policy, PrefixQuota, Quotas};
+use catena_proto::config::ClusterConfig;
+use catena_proto::quota::{Policy, PrefixQuota};
+use catena_proto::standby::ClusterMode;
 
 pub(crate) use self::account::{Growth, Restriction};
 pub(crate) use self::allowance::{Allowances, Excess, QuotaInput};
@@ -58,7 +60,11 @@ pub struct Limit {
 }
 
 impl Limit {
-    pub(crate) fn all_of(quotas: &Quotas) -> Vec<Self> {
+    /// Returns the limits in force. A standby has none, since it must take whatever its primary has.
+    pub(crate) fn all_of(config: &ClusterConfig) -> Vec<Self> {
+        if config.standby.mode == ClusterMode::Standby {
+            return Vec::new();
+        }
         let limit_of = |quota: &PrefixQuota| {
             Some(Self {
                 prefix: quota.prefix.clone(),
@@ -66,7 +72,7 @@ impl Limit {
                 policy: quota.policy,
             })
         };
-        quotas.prefixes.iter().filter_map(limit_of).collect()
+        config.quotas.prefixes.iter().filter_map(limit_of).collect()
     }
 }
 

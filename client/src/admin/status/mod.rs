@@ -7,6 +7,7 @@
 //! stable interface. The web console draws the same document.
 
 mod chain;
+mod standby;
 mod summarize;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,8 @@ use catena_proto::ids::ClusterId;
 use catena_proto::wire;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
+
+pub use self::standby::StandbySummary;
 
 /// The health of a whole cluster.
 #[derive(Clone, Debug, Serialize)]
@@ -55,6 +58,9 @@ pub struct ClusterStatus {
     pub backup: BackupSummary,
     /// The number of copies that a write needs.
     pub floor: FloorSummary,
+    /// The lag of a standby, or the mode of a cluster after a switch; `None` in any other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbySummary>,
 }
 
 /// The cluster's floor: the number of members that must have a write on disk before it is

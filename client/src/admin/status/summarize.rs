@@ -12,7 +12,7 @@ use catena_proto::wire;
 
 use super::{
     Alarm, BackupState, BackupSummary, ChainSummary, ClusterStatus, ControlPlaneState, DiskState,
-    MasterSummary, NodeSummary, chain,
+    MasterSummary, NodeSummary, chain, standby,
 };
 use crate::admin::{ClusterView, MasterResponse, NodeResponse, is_unreachable};
 
@@ -45,6 +45,7 @@ impl ClusterView {
                 .collect(),
             backup: summarize_backup(self, &chains),
             floor: chain::summarize_floors(&self.config, &chains),
+            standby: standby::summarize(self),
             chains,
             alarms,
             paused_controllers: leader.map_or_else(Vec::new, |l| l.paused_controllers.clone()),

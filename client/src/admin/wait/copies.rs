@@ -61,8 +61,14 @@ impl ClusterMonitor {
     /// Waits, without a time limit, until the change of a quota that the masters have accepted with
     /// `response` is in effect on the running members of all chains.
     pub async fn wait_for_quota(&self, response: &wire::ChangeQuotaResponse) {
+        self.wait_for_config(response.position).await;
+    }
+
+    /// Like [`Self::wait_for_quota`], for the config at any position.
+    #[doc(hidden)]
+    pub async fn wait_for_config(&self, position: Option<wire::ConfigPosition>) {
         let check = |view: &ClusterView| match view.leader() {
-            Some(leader) => check(leader, None, response.position, true),
+            Some(leader) => check(leader, None, position, true),
             None => ControlFlow::Continue(Progress::no_leader()),
         };
         self.poll_until(&mut |_: &Progress| {}, check).await;

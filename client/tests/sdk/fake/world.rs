@@ -384,7 +384,7 @@ impl World {
                 let turn = Turn { span, token };
                 return CallResponse::Turn(Box::new(Granted { turn, rows: None }));
             }
-            Command::RaiseVersions(_) | Command::LoadRows(_) => {
+            Command::RaiseVersions(_) | Command::LoadRows(_) | Command::MirrorRows(_) => {
                 unreachable!("the fake has no `Restore` service")
             }
         };

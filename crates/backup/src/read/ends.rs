@@ -23,7 +23,7 @@ pub(super) struct Thaws {
 
 impl Thaws {
     /// Returns the recovery epoch under which the backup has the record at `position`.
-    fn history_of(self, position: LogPosition) -> Epoch {
+    pub(super) fn history_of(self, position: LogPosition) -> Epoch {
         let thaws = [self.before, self.newest].into_iter();
         let earlier = thaws.filter(|thaw| *thaw <= position.epoch);
         earlier.fold(position.recovered, Epoch::max)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use catena_proto::conversion::ParseError;
-use catena_proto::ids::{LogTime, Seq};
+use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::merge::MergeRecord;
 use catena_proto::record::{Group, RecordView};
 use catena_proto::transaction::{Decision, Dependencies, LogPosition, Prepare, TransactionRecord};
@@ -42,7 +42,7 @@ pub(super) struct Merge {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     /// Exact from the copy's ceiling on.
-    open: BTreeMap<Seq, TransactionRecord>,
+    pub(super) open: BTreeMap<Seq, TransactionRecord>,
     /// The positions that the records in the copy name.
     pub(super) named_by_copy: Dependencies,
     /// The positions that the log names, oldest span first.
@@ -84,6 +84,12 @@ impl Ledger {
         };
         let starts = self.splits.iter().filter(narrows).map(|(_, start)| start);
         starts.chain(end).min().cloned()
+    }
+
+    /// Returns the child and its first key, if the record at `position` is a split.
+    pub(super) fn split_at(&self, position: Seq) -> Option<(ShardId, Bytes)> {
+        let (name, start) = self.splits.iter().rfind(|split| split.0.last == position)?;
+        name.child.zip(Some(start.clone()))
     }
 
     /// Forgets the split and merge records after `position`.

@@ -366,7 +366,7 @@ impl Merge {
 }
 
 /// Copies an effect out of its segment.
-fn change(seq: Seq, effect: Effect) -> Change {
+pub(super) fn change(seq: Seq, effect: Effect) -> Change {
     let (version, value, base) = match effect.value {
         NewValue::Gone => (None, Bytes::new(), None),
         NewValue::Whole(value) => (Some(seq), value, None),
@@ -528,7 +528,7 @@ impl Window {
 }
 
 /// Sorts changes, and drops each one that the next one overwrites.
-fn sort(changes: &mut Vec<Change>) {
+pub(super) fn sort(changes: &mut Vec<Change>) {
     changes.sort_unstable_by(|a, b| b.cmp(a));
     changes.dedup_by(|older, newer| older.key == newer.key && newer.base.is_none());
     changes.reverse();

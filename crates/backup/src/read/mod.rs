@@ -8,6 +8,7 @@ mod cut;
 mod ends;
 mod family;
 mod fetch;
+mod follow;
 mod ledger;
 mod merge;
 mod needs;
@@ -27,6 +28,7 @@ use catena_proto::ids::{ClusterId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::wire::RecordedOperation;
 use futures::{StreamExt, TryStreamExt, stream};
 
+pub use self::follow::{Bookmark, LogFollower, Obstacle, Step};
 pub use self::merge::Rows;
 pub use self::plan::Plan;
 pub use self::shard_plan::ShardPlan;
@@ -34,9 +36,9 @@ pub use self::summary::{CopySummary, ShardSummary, Summary};
 use crate::Metadata;
 use crate::catalog::Catalog;
 use crate::names::{CHECKPOINTS, ConfigName, CopyName, Position, checkpoint_path};
-use crate::objects::{Checkpoint, ClockJump};
+use crate::objects::{Checkpoint, ClockJump, ShardCheckpoint};
 use crate::store::{BackupError, BackupStore, ClusterStore};
-use crate::timeline::{Reading, Step, Timeline};
+use crate::timeline::{self, Reading, Timeline};
 
 /// The shards whose data is read at once. Each holds a few objects in memory.
 pub const SHARDS_AT_ONCE: usize = 4;
@@ -145,27 +147,27 @@ impl Backup {
 
     /// Returns the jumps of the wall clock that any writer has recorded.
     pub(crate) fn clock_jumps(&self) -> Vec<ClockJump> {
-        let checkpoints = self.checkpoints.values().flatten();
-        let entries = checkpoints.flat_map(|checkpoint| &checkpoint.shards);
-        entries
+        self.entries()
             .flat_map(|entry| entry.jumps.iter().copied())
             .collect()
+    }
+
+    /// Returns the entries of all nodes' checkpoints.
+    fn entries(&self) -> impl Iterator<Item = &ShardCheckpoint> {
+        let checkpoints = self.checkpoints.values().flatten();
+        checkpoints.flat_map(|checkpoint| &checkpoint.shards)
     }
 
     async fn catalog(&self, shard: ShardId) -> Result<Catalog, BackupError> {
         // Copies first: the log has reached the ceiling of each one that is listed.
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;
-        let entries = self
-            .checkpoints
-            .values()
-            .flatten()
-            .flat_map(|checkpoint| &checkpoint.shards);
+        let entries = self.entries();
         let checkpoints =
             Vec::from_iter(entries.filter(|entry| entry.shard == shard.get()).cloned());
         Ok(Catalog {
             copies: copies.into_iter().map(|copy| copy.name).collect(),
             segments: self.store.list_shard(shard, None).await?,
-            jumps: Step::merged(&checkpoints),
+            jumps: timeline::Step::merged(&checkpoints),
             checkpoints,
         })
     }
@@ -259,7 +261,7 @@ impl Backup {
         });
         let jumps = entry.iter().flat_map(|entry| &entry.jumps);
         let jumps = jumps.map(|jump| {
-            let mut step = Step::of(jump, |reading| position(reading.config));
+            let mut step = timeline::Step::of(jump, |reading| position(reading.config));
             if !jump.is_certain() {
                 // A new writer does not know the config object of its predecessor's last round.
                 let mut earlier = own.clone().filter(|name| name.number <= jump.before.config);

@@ -10,6 +10,7 @@ use catena_proto::limits::VERSION_MARGIN;
 use catena_proto::quota::Quotas;
 use catena_proto::settings::Settings;
 use catena_proto::split_policy::SplitPolicy;
+use catena_proto::standby::ClusterMode;
 
 use super::cut::Cut;
 use super::ends::Thaws;
@@ -91,6 +92,10 @@ impl Backup {
             before: layout.forced_thaw,
             newest: newest.config.forced_thaw,
         };
+        if metadata.config.standby.mode == ClusterMode::Standby {
+            let why = "the cluster was a standby at that time: use the backup of its primary";
+            problems.push(BackupError::NotCovered(why.into()));
+        }
         let then = Arc::clone(&metadata.config);
         let mut plan = Plan::without_shards(metadata, newest, knows_revocations);
         let family = self.family(&layout, until, CACHED_SEGMENTS_MAX).await?;
@@ -117,7 +122,14 @@ impl Backup {
         sort(&mut found.cuts);
         let doubt = planner.doubt_forgotten(&found.cuts, &then);
         found.problems.extend(doubt);
-        for Cut { plan: shard, .. } in found.cuts {
+        for Cut {
+            plan: mut shard,
+            ledger,
+            ..
+        } in found.cuts
+        {
+            shard.split = ledger.split_at(shard.position);
+            shard.open = Arc::new(ledger.open);
             let requested = shard.range.overlap(range);
             plan.shards
                 .extend(requested.map(|range| ShardPlan { range, ..shard }));
@@ -195,6 +207,8 @@ impl Plan {
             lost_members: _,
             // Not carried: the floor suits the restored cluster's own number of replicas.
             floors: _,
+            // Not carried: a restored cluster is open.
+            standby: _,
         } = Arc::unwrap_or_clone(then.config);
         let mut access = Arc::unwrap_or_clone(then.access);
         let mut valid = (*newest.access).clone();

@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, LogTime, NodeId, Seq, ShardId};
 use catena_proto::record::Effect;
+use catena_proto::transaction::TransactionRecord;
 use futures::StreamExt;
 use parking_lot::Mutex;
 
@@ -41,6 +43,10 @@ pub struct ShardPlan {
     /// The effects of the decided transactions that are unresolved at `position`, each with the
     /// position of its prepare.
     pub(super) decided: Arc<[(Seq, Effect)]>,
+    /// The prepares and decisions that are open at `position`.
+    pub(super) open: Arc<BTreeMap<Seq, TransactionRecord>>,
+    /// The child and its first key, if the record at `position` is a split.
+    pub(super) split: Option<(ShardId, Bytes)>,
     /// The merge records after the copy's floor and up to `position`, oldest first.
     pub(super) merges: Arc<[Merge]>,
     /// The plans of the right shards of `merges`, and of the shards that were merged into those.
@@ -316,6 +322,8 @@ impl Backup {
                     parts: manifest.parts.as_slice().into(),
                     log_time: LogTime::ZERO,
                     decided: Arc::default(),
+                    open: Arc::default(),
+                    split: None,
                     merges: Arc::default(),
                     merged: Arc::default(),
                 },

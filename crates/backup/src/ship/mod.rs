@@ -46,7 +46,6 @@ pub use self::source::{LogReadError, OpenRecords, ReplicaState, RowPage, Source}
 use self::standby::Standby;
 use self::status::Loss;
 pub use self::status::Stale;
-use crate::Metadata;
 use crate::catalog::Expiry;
 use crate::names::{ConfigName, checkpoint_path};
 use crate::objects::{
@@ -54,6 +53,7 @@ use crate::objects::{
 };
 use crate::read::Backup;
 use crate::store::{BackupError, BackupStore, ClusterStore, MountGuard};
+use crate::{Fence, Metadata, fence};
 
 /// Interval between checks for new duties and for changed settings or users.
 const POLL_EVERY: Duration = Duration::from_millis(200);
@@ -250,6 +250,20 @@ impl Shipper {
         Box::pin(async {
             tokio::join!(logs, copies, checks);
         })
+    }
+
+    /// Returns the time between two rounds.
+    #[must_use]
+    pub const fn interval(&self) -> Duration {
+        self.options.interval
+    }
+
+    /// Reads the cluster's fence, without checking its signature.
+    ///
+    /// # Errors
+    /// [`BackupError::Missing`] if there is none.
+    pub fn read_fence(&self) -> BoxFuture<'_, Result<Fence, BackupError>> {
+        Box::pin(self.store.get(fence::PATH))
     }
 
     fn round_interval(&self) -> Duration {

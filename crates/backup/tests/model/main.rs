@@ -12,6 +12,7 @@ mod losses;
 mod merges;
 mod ranges;
 mod splits;
+mod standby;
 mod transactions;
 mod world;
 

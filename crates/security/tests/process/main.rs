@@ -62,6 +62,7 @@ impl Ca {
             },
             ca: write("ca", &self.own.cert_pem),
             user_ca: None,
+            users_of: None,
             server: None,
         };
         let config = SecurityConfig {

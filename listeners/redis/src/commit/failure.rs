@@ -61,7 +61,7 @@ impl Failure {
     /// Returns the prefix under which new data is refused. That of a full disk is empty.
     pub(super) fn full_prefix(&self) -> Option<Bytes> {
         match self {
-            Self::Sdk(Error::Failed(cause @ Cause::ReadOnly(_))) => {
+            Self::Sdk(Error::Failed(cause @ Cause::ReadOnly(_))) if !cause.is_not_primary() => {
                 Some(cause.exceeded_quota().unwrap_or_default())
             }
             _ => None,
@@ -111,6 +111,9 @@ impl Failure {
                 if cause.exceeded_quota().is_some() =>
             {
                 format!("OOM command not allowed when used memory > 'maxmemory'. Cause: {why}")
+            }
+            Self::Sdk(Error::Failed(cause)) if cause.is_not_primary() => {
+                format!("READONLY {cause}")
             }
             Self::Sdk(error) => match error.security() {
                 Some(SecurityFailure::PermissionDenied) => format!("NOPERM {error}"),
@@ -173,6 +176,7 @@ impl Failure {
         match self {
             Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
             Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::OverQuota,
+            Self::Sdk(error) if error.cause().is_not_primary() => ErrorKind::Unavailable,
             Self::Sdk(Error::Failed(Cause::ReadOnly(_))) => ErrorKind::DiskFull,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
             Self::Contended | Self::Blocked | Self::Torn(_) | Self::EarlierTimeout => {

@@ -7,6 +7,7 @@ use catena_proto::floor::Floors;
 use catena_proto::ids::{DiskId, Epoch, Generation, NodeId, SettingsVersion, ShardId};
 use catena_proto::merge::RetiredShard;
 use catena_proto::quota::Quotas;
+use catena_proto::standby::StandbyConfig;
 use catena_proto::time::Mono;
 
 /// The configs that nodes have returned to this leader, merged.
@@ -32,6 +33,8 @@ pub struct HeldConfigs {
     pub(crate) floors: Floors,
     /// The quotas that were changed last.
     pub(crate) quotas: Quotas,
+    /// The mode that was changed last.
+    pub(crate) standby: StandbyConfig,
     /// The generation that these masters announced to the nodes. They must thaw in a higher one.
     beyond: Option<Generation>,
 }
@@ -67,6 +70,9 @@ impl HeldConfigs {
         }
         if config.quotas.changed_at > self.quotas.changed_at {
             self.quotas.clone_from(&config.quotas);
+        }
+        if config.standby.changed_at > self.standby.changed_at {
+            self.standby = config.standby;
         }
         // A rollout has used up its version too, and the thaw must not issue that one again.
         let candidate = config

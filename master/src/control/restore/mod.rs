@@ -200,6 +200,10 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     if quotas.changed_at > config.quotas.changed_at {
         round.propose(cause(), Change::AdoptQuotas(quotas.clone()));
     }
+    let standby = round.observed.held_configs().standby;
+    if standby.changed_at > config.standby.changed_at {
+        round.propose(cause(), Change::AdoptStandby(standby));
+    }
     round.action_count() > before
 }
 

@@ -6,6 +6,7 @@ pub(super) mod masters;
 pub(super) mod quotas;
 mod settings;
 pub(super) mod shards;
+pub(crate) mod standby;
 pub(super) mod stops;
 
 use std::pin::Pin;

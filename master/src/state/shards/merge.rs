@@ -12,6 +12,7 @@ use catena_proto::ids::{Epoch, ShardId};
 use catena_proto::level::Level;
 use catena_proto::listener_rows::ETCD_PREFIX;
 use catena_proto::merge::{MergePlan, RETIRED_MAX, RetiredShard};
+use catena_proto::standby::ClusterMode;
 use serde::{Deserialize, Serialize};
 
 use super::reconfigure::rule;
@@ -91,6 +92,11 @@ impl MasterState {
                  or later on every master and registered node, and do not pause the rollout \
                  controller"
             )));
+        }
+        // X2: a promotion lets time pass in one shard after another, and would miss the right one.
+        if self.created_config().standby.mode == ClusterMode::Standby {
+            let why = "a standby merges no shards: promote it first";
+            return Err(Refused::Invalid(why.to_owned()));
         }
         if chains[0].range.end.as_ref() != Some(&chains[1].range.start) {
             return Err(Refused::Invalid(format!(

@@ -12,6 +12,7 @@ use crate::level::Level;
 use crate::merge::{MergePlan, RetiredShard};
 use crate::quota::Quotas;
 use crate::split_policy::SplitPolicy;
+use crate::standby::StandbyConfig;
 
 /// One change within a [`Delta`]. Each item is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +60,9 @@ pub enum DeltaItem {
     /// All quotas.
     #[doc(hidden)]
     Quotas(Quotas),
+    /// A new value of [`ClusterConfig::standby`].
+    #[doc(hidden)]
+    Standby(StandbyConfig),
 }
 
 /// The changes from one version of the cluster configuration to a later one.
@@ -122,6 +126,7 @@ impl ClusterConfig {
             DeltaItem::Level(level) => self.level = *level,
             DeltaItem::SplitPolicy(policy) => self.split_policy = Some(policy.clone()),
             DeltaItem::ForcedThaw(epoch) => self.forced_thaw = *epoch,
+            DeltaItem::Standby(standby) => self.standby = *standby,
             DeltaItem::Floors(floors) => {
                 floors.check()?;
                 self.floors.clone_from(floors);
@@ -288,6 +293,9 @@ impl ClusterConfig {
         }
         if self.quotas != later.quotas {
             items.push(DeltaItem::Quotas(later.quotas.clone()));
+        }
+        if self.standby != later.standby {
+            items.push(DeltaItem::Standby(later.standby));
         }
         Delta {
             cluster: self.cluster,

@@ -576,7 +576,7 @@ impl Connection {
                 break;
             }
             if let CallResponse::Refused(refusal) = &response {
-                self.ctx.metrics.stats.record_refusal(refusal.reason);
+                self.ctx.metrics.stats.record_refusal(refusal);
             }
             if let Some(rate) = &rate {
                 rate.charge(0, value_bytes(&response) as u64);

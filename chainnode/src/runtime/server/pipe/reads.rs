@@ -453,7 +453,7 @@ impl Connection {
         self.responses.bytes = 0;
         for (call, response) in self.responses.queue.drain(..) {
             if let CallResponse::Refused(refusal) = &response {
-                self.ctx.metrics.stats.record_refusal(refusal.reason);
+                self.ctx.metrics.stats.record_refusal(refusal);
             }
             self.tally.begin(call.id, call.op, shard, call.since);
             self.tally.finish(call, &response, now);

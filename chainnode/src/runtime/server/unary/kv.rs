@@ -19,6 +19,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::limits::{self, SHARD_STARTS_MAX, batch_overhead_bytes};
 use catena_proto::op::{Command, Found, Outcome, RequestId};
+use catena_proto::standby::refusal_of_standby;
 use catena_proto::transaction::batch_of;
 use catena_proto::turn::{GrantRequest, Granted, Turn};
 use catena_proto::watch::WatchCall;
@@ -221,7 +222,7 @@ impl KvService {
     ) -> Result<wire::WriteResponse, Status> {
         let done = self.execute(shard, request, command, by).await;
         let (outcome, found) = done.map_err(|refusal| {
-            self.ctx.metrics.stats.record_refusal(refusal.reason);
+            self.ctx.metrics.stats.record_refusal(&refusal);
             refusal.to_status()
         })?;
         let response = WriteResponse {
@@ -531,7 +532,15 @@ impl wire::kv_server::Kv for KvService {
         self.check(call.header.cluster)?;
         let (sender, start) = (by.sender.clone(), call.range.start.clone());
         let messages = self.begin_watch(call, by).await?;
-        let messages = self.ctx.record_stream(sender, start, messages);
+        // A watch that is older than the mode would show the rows of a standby.
+        let topology = Arc::clone(&self.ctx.topology);
+        let messages = messages.map(move |message| {
+            if topology.mode.is_standby() {
+                return Err(refusal_of_standby().into());
+            }
+            message
+        });
+        let messages = self.ctx.record_stream(sender, start, messages.boxed());
         Ok(crate::watch::runtime::body::respond(split_watch(
             messages,
             allow_partial,

@@ -88,7 +88,7 @@ impl QuotaState {
     }
 
     fn publish_low_quotas(&self) {
-        let limits = Limit::all_of(&self.topology.config().quotas);
+        let limits = Limit::all_of(&self.topology.config());
         let ledger = self.ledger.lock();
         let is_low = |limit: &Limit| {
             let total = ledger.total(&limit.prefix);
@@ -108,7 +108,7 @@ impl QuotaState {
 
     /// Returns the limit in bytes and the use of each prefix that has been measured.
     fn prefixes(&self) -> Vec<(u64, PrefixUse)> {
-        let limits = Limit::all_of(&self.topology.config().quotas);
+        let limits = Limit::all_of(&self.topology.config());
         let ledger = self.ledger.lock();
         let use_of = |Limit { prefix, bytes, .. }| {
             let total = ledger.total(&prefix)?;

@@ -72,7 +72,7 @@ impl QuotaTask {
             let (config, began) = (self.state.topology.config(), clock::now());
             let log_ends = self.log_ends();
             let totals = self.report_once(&config, wanted).await;
-            if config.quotas.users.is_empty() && Limit::all_of(&config.quotas).is_empty() {
+            if config.quotas.users.is_empty() && Limit::all_of(&config).is_empty() {
                 drop(config);
                 self.state.configured.notified().await;
                 continue;
@@ -130,7 +130,7 @@ impl QuotaTask {
         state.users.configure(config);
         self.exchange
             .set_nodes(config.nodes.values().map(|info| info.node));
-        let (limits, shards) = (Limit::all_of(&config.quotas), self.shards());
+        let (limits, shards) = (Limit::all_of(config), self.shards());
         let surveying = self.with_sizes(move |sizes| {
             let is_rough = sizes.track(&limits, clock::random());
             let survey_all = |limit: Limit| {
