@@ -81,6 +81,14 @@ impl Global {
             .ok()?
     }
 
+    /// Returns the file with the key of that certificate, if one is set.
+    pub(crate) fn key_file(&self) -> Option<std::path::PathBuf> {
+        self.resolved()
+            .ok()?
+            .path(profiles::Setting::KeyFile)
+            .ok()?
+    }
+
     /// Returns the default options of a client, with `--timeout`. They include a session, in which
     /// a write whose response is lost is retried.
     pub(crate) fn options(&self) -> Options {
@@ -93,7 +101,16 @@ impl Global {
 
     /// Connects a client to the cluster.
     pub(crate) async fn connect(&self, options: Options) -> Result<Client, Failure> {
-        let builder = Client::builder(self.endpoints()?).connector(self.connector()?);
+        self.connect_with(self.connector()?, options).await
+    }
+
+    /// Like [`Self::connect`], with a connector that was derived from [`Self::connector`].
+    pub(crate) async fn connect_with(
+        &self,
+        connector: Connector,
+        options: Options,
+    ) -> Result<Client, Failure> {
+        let builder = Client::builder(self.endpoints()?).connector(connector);
         let client = builder.options(options).connect().await;
         client.map_err(|error| Failure::read("finding the cluster", &error))
     }

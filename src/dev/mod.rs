@@ -110,7 +110,7 @@ pub(crate) fn run(args: Args, format: Format) -> Result<(), Failure> {
 }
 
 async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failure> {
-    let mut stop = StopSignals::of_dev()?;
+    let mut stop = StopSignals::of_command()?;
     let mut local = match layout.cluster()? {
         Some(cluster) => create::reopen(&args, layout, cluster).await?,
         None => create::create(&args, layout).await?,

@@ -15,7 +15,7 @@ mod rejoin;
 mod resp;
 mod security;
 mod service_manager;
-mod signals;
+pub(crate) mod signals;
 mod start_failure;
 mod user_rates;
 

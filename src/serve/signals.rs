@@ -1,4 +1,4 @@
-//! Signal handling of nodes, masters and `catena dev`.
+//! Signal handling of nodes, masters, `catena dev` and a standby's follower.
 
 use std::task::Poll;
 
@@ -31,9 +31,9 @@ impl StopSignals {
         Self::new(&[Number::TERM, Number::INT])
     }
 
-    /// Installs the signal handlers of `catena dev`: SIGTERM, SIGINT and SIGHUP stop it. SIGHUP
+    /// Installs the signal handlers of a long command: SIGTERM, SIGINT and SIGHUP stop it. SIGHUP
     /// stays ignored under `nohup`.
-    pub(crate) fn of_dev() -> Result<Self, Failure> {
+    pub(crate) fn of_command() -> Result<Self, Failure> {
         if Process::current().ignores(Number::HUP) == Some(true) {
             return Self::new(&[Number::TERM, Number::INT]);
         }

@@ -2,7 +2,7 @@
 
 use catena_testkit::wait_until;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// A running process with a log file. Dropping it kills the process, and prints the log if the test
@@ -13,12 +13,24 @@ pub(crate) struct Daemon {
     log: PathBuf,
 }
 
+fn append_to(log: &Path) -> File {
+    let file = File::options().create(true).append(true).open(log);
+    file.expect("a log file")
+}
+
 impl Daemon {
-    /// Starts `command`, and appends its output to `log`.
+    /// Starts `command`, and appends its stderr to `log`.
     pub(crate) fn start(command: &mut Command, log: PathBuf) -> Self {
-        let file = File::options().create(true).append(true).open(&log);
-        let command = command.stdin(Stdio::null()).stdout(Stdio::null());
-        let child = command.stderr(file.expect("a log file")).spawn();
+        Self::spawn(command.stdout(Stdio::null()), log)
+    }
+
+    /// Like [`Self::start`], with stdout in the log too.
+    pub(crate) fn start_with_stdout(command: &mut Command, log: PathBuf) -> Self {
+        Self::spawn(command.stdout(append_to(&log)), log)
+    }
+
+    fn spawn(command: &mut Command, log: PathBuf) -> Self {
+        let child = command.stdin(Stdio::null()).stderr(append_to(&log)).spawn();
         let child = child.expect("the process starts");
         Self { child, log }
     }

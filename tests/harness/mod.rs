@@ -23,6 +23,7 @@ mod resp;
 mod sdk;
 pub(crate) mod segments;
 pub(crate) mod small_disk;
+pub(crate) mod standby;
 pub(crate) mod tools;
 pub(crate) mod wire;
 

@@ -9,6 +9,7 @@
 //! - `bad_day`: a store that fails, and a machine without temporary files;
 //! - `quotas`: restores and imports of prefixes that are over their quotas;
 //! - `collections`: restores, exports and imports of Redis collections;
+//! - `standby`: a cluster that follows a backup, and its promotion;
 //! - `undo`: finding and undoing a mistake in a running cluster.
 
 #![allow(
@@ -27,4 +28,5 @@ mod drill;
 mod holes;
 mod quotas;
 mod s3;
+mod standby;
 mod undo;

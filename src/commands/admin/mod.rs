@@ -18,6 +18,7 @@ mod resize;
 mod rollout;
 mod scaling;
 mod settings;
+mod standby;
 mod status;
 mod timestamp;
 mod top;
@@ -63,6 +64,9 @@ pub(crate) enum Command {
     /// List, verify and restore backups
     #[command(subcommand, after_help = backup::HELP)]
     Backup(backup::Command),
+    /// Keep a standby cluster in another region, and switch to it
+    #[command(subcommand, after_help = standby::HELP)]
+    Standby(standby::Command),
     /// Inspect the propagation of the cluster config to the nodes
     #[command(subcommand, after_help = "Examples:\n  catena config versions")]
     Config(config::Command),
@@ -117,6 +121,7 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Resize(args) => block_on(resize::run(&args, global, output)),
         // Downloads must go on while the command checks, sorts or writes what it has.
         Command::Backup(command) => run_multi_threaded(backup::run(command, global, output)),
+        Command::Standby(command) => run_multi_threaded(standby::run(command, global, output)),
         Command::Config(command) => block_on(config::run(command, global, output)),
         Command::Events(args) => block_on(events::run(args, global, output)),
         Command::Why(args) => block_on(why::run(args, global, output)),

@@ -15,6 +15,7 @@ use crate::etcd::port::{COMPACTED, Port, address, revision, value_of};
 use crate::etcd::requests::{
     compact, delete, get, get_at, grant, put, put_leased, time_to_live, txn, watch,
 };
+use crate::harness::standby::{Pair, wait_current};
 use crate::harness::{Cluster, catena, run};
 use crate::security::client::Credentials;
 
@@ -110,6 +111,24 @@ async fn a_restore_keeps_keys_and_leases_and_repeats_no_revision() {
     // The lease's holder still reaches this cluster, and may have been told that it has ended.
     seen.kvs.retain(|kv| kv.lease == 0);
     assert!(assert_restored(&source.cluster, &seen, lost).await > lost);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_promoted_standby_keeps_keys_and_leases_and_repeats_no_revision() {
+    let pair = Pair::start("--nodes 2", "--nodes 2");
+    let old = Port::of(&pair.primary, 1).await;
+    let mut early = Port::of(&pair.standby, 2).await.watch(watch("*", 0)).await;
+    let _follower = pair.follow("follower", &[]);
+    wait_current(&pair.standby);
+    early.assert_interrupted().await;
+    let seen = Seen::write(&old).await;
+    old.ok(grant(8, 3)).await;
+    old.ok(put_leased("short", 8)).await;
+    wait_current(&pair.standby);
+    pair.standby.json(&["standby", "promote"]);
+    let lost = old.put("lost", "1").await;
+    assert_restored(&pair.standby, &seen, lost).await;
 }
 
 #[tokio::test]

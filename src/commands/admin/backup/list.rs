@@ -150,7 +150,7 @@ pub(super) async fn run(
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let what = args.what("list");
+    let what = args.what("backup list");
     let failed = |why| args.failure(&what, &why);
     let (store, clusters) = args.open(&what, global).await?;
     for cluster in clusters {

@@ -1,8 +1,9 @@
 //! `catena backup`: the continuous backup of user data, and backups of the masters' state.
 
 mod list;
+pub(super) mod policies;
 mod restore;
-mod store;
+pub(super) mod store;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use self::restore::incomplete_collections;
+pub(super) use self::restore::{NOT_EMPTY, check_empty};
 use self::store::{StoreArgs, describe_windows, incomplete, with_progress};
 use crate::cli::atomic_file::AtomicFile;
 use crate::cli::exit::{Exit, Failure};
@@ -130,7 +132,7 @@ async fn verify_store(
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let what = args.what("verify");
+    let what = args.what("backup verify");
     let failed = |why| args.failure(&what, &why);
     let (store, clusters) = args.open(&what, global).await?;
     let (mut all_problems, mut all_collections) = (Vec::new(), Vec::new());

@@ -29,31 +29,31 @@ const BUCKET_HELP: &str = "check the address, the permissions, and the AWS_*, AZ
                            variables";
 
 /// The arguments that select a backup.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StoreArgs {
     /// The nodes' `backup_store`: a directory, or an s3://, az:// or gs:// URL
     #[arg(value_parser = arguments::store)]
-    pub(super) store: String,
+    pub(crate) store: String,
     /// The cluster whose backup to use, if the store has several
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
-    pub(super) from_cluster: Option<ClusterId>,
+    pub(crate) from_cluster: Option<ClusterId>,
 }
 
 /// Parses the id of an existing cluster.
-pub(super) fn cluster_id(text: &str) -> Result<ClusterId, String> {
+pub(crate) fn cluster_id(text: &str) -> Result<ClusterId, String> {
     let help = |_| format!("`{text}` is not a full cluster id; `catena backup list` shows them");
     crate::config::schema::cluster_id(text).map_err(help)
 }
 
 impl StoreArgs {
     /// Returns the command and the store, for error messages.
-    pub(super) fn what(&self, command: &str) -> String {
+    pub(crate) fn what(&self, command: &str) -> String {
         let store = catena_snapshots::without_credentials(&self.store);
-        format!("backup {command} {store}")
+        format!("{command} {store}")
     }
 
     /// Opens the store, and returns the selected clusters: at least one.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         &self,
         what: &str,
         global: &Global,
@@ -95,8 +95,35 @@ impl StoreArgs {
         }
     }
 
+    /// Selects the backup. Among several, those of clusters that were never written to do not count:
+    /// the new cluster may already back up to the same store.
+    pub(crate) async fn choose(
+        &self,
+        what: &str,
+        store: &BackupStore,
+        clusters: &[ClusterId],
+    ) -> Result<(ClusterId, Backup), Failure> {
+        let failed = |why| self.failure(what, &why);
+        let mut candidates = Vec::new();
+        for cluster in clusters {
+            let backup = Backup::open(store, *cluster).await.map_err(failed)?;
+            if clusters.len() == 1 || backup.has_writes().await.map_err(failed)? {
+                candidates.push((*cluster, backup));
+            }
+        }
+        let only = candidates.pop().filter(|_| candidates.is_empty());
+        only.ok_or_else(|| {
+            let all = Vec::from_iter(clusters.iter().map(ToString::to_string)).join(", ");
+            Failure::usage(
+                what,
+                format!("the store holds backups of several clusters: {all}"),
+                "choose one with --from-cluster; `catena backup list` shows their times",
+            )
+        })
+    }
+
     /// Converts the failure of a command that has changed nothing.
-    pub(super) fn failure(&self, what: &str, error: &BackupError) -> Failure {
+    pub(crate) fn failure(&self, what: &str, error: &BackupError) -> Failure {
         let why = error.to_string();
         match error {
             BackupError::Address { .. } => Failure::usage(
@@ -151,7 +178,7 @@ async fn lasting_error(
 }
 
 /// Returns the failure that names a backup's problems.
-pub(super) fn incomplete(what: &str, problems: &[BackupError], help: &str) -> Failure {
+pub(crate) fn incomplete(what: &str, problems: &[BackupError], help: &str) -> Failure {
     let shown = problems.iter().take(PROBLEMS_SHOWN_MAX);
     let mut lines: Vec<String> = shown.map(ToString::to_string).collect();
     if problems.len() > lines.len() {
@@ -166,7 +193,7 @@ pub(super) fn incomplete(what: &str, problems: &[BackupError], help: &str) -> Fa
 }
 
 /// Awaits `work`, and shows how much of `backup` it has read.
-pub(super) async fn with_progress<T>(backup: &Backup, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_progress<T>(backup: &Backup, work: impl Future<Output = T>) -> T {
     let spinner = Spinner::new();
     let mut work = Box::pin(work);
     loop {
@@ -180,12 +207,12 @@ pub(super) async fn with_progress<T>(backup: &Backup, work: impl Future<Output =
 }
 
 /// Formats a Unix time in milliseconds for a table or a message.
-pub(super) fn time(unix_ms: u64) -> String {
+pub(crate) fn time(unix_ms: u64) -> String {
     rfc3339(unix_ms).unwrap_or_else(|| "-".into())
 }
 
 /// Describes the spans of time that can be restored.
-pub(super) fn describe_windows(windows: &[(u64, u64)]) -> String {
+pub(crate) fn describe_windows(windows: &[(u64, u64)]) -> String {
     let spans = windows
         .iter()
         .map(|(from, to)| format!("from {} to {}", time(*from), time(*to)));

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use catena_client::admin::{
     BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState, LearnerSummary,
-    MasterSummary, NodeSummary, StopSummary, StopVerdict,
+    MasterSummary, NodeSummary, StandbySummary, StopSummary, StopVerdict,
 };
+use catena_proto::standby::ClusterMode;
 use catena_proto::wire;
 use serde::Serialize;
 
@@ -65,6 +66,9 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
             output.line(warning.as_bytes())?;
         }
         output.line(backup_line(&status.backup).as_bytes())?;
+        if let Some(standby) = &status.standby {
+            output.line(standby_line(standby).as_bytes())?;
+        }
         for warning in &status.floor.warnings {
             output.line(warning.as_bytes())?;
         }
@@ -175,6 +179,36 @@ fn backup_line(backup: &BackupSummary) -> String {
         line += &format!(" ({})", backup.reason);
     }
     line
+}
+
+fn standby_line(standby: &StandbySummary) -> String {
+    let primary = standby.primary_id.as_deref().unwrap_or("-");
+    let lag = standby
+        .lag_ms
+        .map(|ms| Duration::from_millis(ms).as_secs_f64());
+    let state = match (standby.mode, &standby.cut, lag) {
+        (ClusterMode::ReadOnly, ..) if standby.is_fenced => {
+            "fenced by a promotion; refuses writes".into()
+        }
+        (ClusterMode::ReadOnly, ..) => "handed over; refuses writes".into(),
+        (ClusterMode::Open, cut, _) => format!(
+            "promoted with the state of cluster {primary} at {}",
+            cut.as_deref().unwrap_or("-")
+        ),
+        (ClusterMode::Standby, Some(cut), Some(lag)) => {
+            format!("follows cluster {primary}, cut {cut}, lag {lag:.1} s")
+        }
+        (ClusterMode::Standby, None, Some(lag)) => format!(
+            "loading a full copy of cluster {primary} for {lag:.0} s; cannot be promoted yet"
+        ),
+        (ClusterMode::Standby, _, None) => {
+            format!("follows cluster {primary}; no node reports its lag")
+        }
+    };
+    match &*standby.reason {
+        "" => format!("standby: {state}"),
+        why => format!("standby: {state} ({why})"),
+    }
 }
 
 fn stop_cell(stop: Option<&StopSummary>) -> String {

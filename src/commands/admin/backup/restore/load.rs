@@ -29,7 +29,7 @@ use crate::cli::output::{format_keys, printable};
 use crate::commands::data::collections::is_auxiliary;
 
 /// The error code for a cluster that has keys which the restore does not.
-pub(super) const NOT_EMPTY: &str = "not_empty";
+pub(crate) const NOT_EMPTY: &str = "not_empty";
 /// Batches of about 1 MiB that are being loaded at once.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
@@ -221,7 +221,7 @@ pub(super) async fn has_begun(what: &str, client: &Client, flags: &str) -> Resul
 }
 
 /// Fails unless the cluster is without keys.
-pub(super) async fn check_empty(what: &str, client: &Client) -> Result<(), Failure> {
+pub(crate) async fn check_empty(what: &str, client: &Client) -> Result<(), Failure> {
     if !has_more_keys_than(what, client, 0).await? {
         return Ok(());
     }

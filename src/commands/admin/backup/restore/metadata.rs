@@ -13,23 +13,22 @@ use bytes::Bytes;
 use catena_client::{Cause, Error, Masters, SecurityFailure, change_account};
 use catena_master::state::SCALING;
 use catena_master::state::keep_together::REDIS_DATABASES;
-use catena_proto::access::{AccessChange, AccessTable, AccountChange, Accounts};
+use catena_proto::access::{AccessChange, AccessTable, AccountChange, Accounts, Name};
 use catena_proto::quota::{QuotaChange, Quotas};
-use catena_proto::split_policy::{SplitPolicy, is_hot_by_capacity};
+use catena_proto::split_policy::SplitPolicy;
 use catena_proto::wire;
 
-use super::access::{access_changes, keep_later_changes, restorable_accounts};
+use super::logged::LoggedRestore;
 use super::report::Report;
 use super::rows::RowSource;
 use super::{Args, Job};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::{Global, cluster};
+use crate::commands::admin::backup::policies::{
+    access_changes, restorable_accounts, set_scaling, set_settings, setting_changes,
+};
 use crate::commands::admin::quota;
-use crate::commands::admin::settings::decode_settings;
 use crate::commands::data::room::Room;
-
-/// The cause of the events.
-const CAUSE: &str = "restore from a backup";
 
 /// The changes that give a cluster the settings, users and roles of a backup.
 pub(super) struct MetadataChanges {
@@ -44,13 +43,7 @@ impl MetadataChanges {
     pub(super) async fn plan(job: &Job<'_>, warnings: &mut Vec<String>) -> Result<Self, Failure> {
         let (what, plan) = (job.source.what, job.source.plan);
         let view = cluster::poll(job.global).await?;
-        let held = decode_settings(what, cluster::config(&view).settings)?;
-        let settings = held.changes_to(&plan.settings);
-        let settings = settings.map(|(setting, _, value)| wire::SettingValue {
-            name: setting.name.to_owned(),
-            value,
-        });
-        let settings: Vec<_> = settings.collect();
+        let settings = setting_changes(what, &view, &plan.settings)?;
         let masters = view.masters_client();
         let access = plan_access(job, &masters, warnings).await;
         let access = access.map_err(|error| needs_masters(Failure::read(what, &error)));
@@ -68,19 +61,8 @@ impl MetadataChanges {
         job: &Job<'_>,
         report: &mut Report,
     ) -> Result<(), Failure> {
-        if !self.settings.is_empty() {
-            let request = wire::ChangeSettingsRequest {
-                values: self.settings.clone(),
-                cause: CAUSE.into(),
-                at_once: true,
-                ..Default::default()
-            };
-            let changed = self
-                .masters
-                .change_settings(request, job.global.timeout)
-                .await;
-            changed.map_err(|error| needs_masters(Failure::write(job.source.what, &error)))?;
-        }
+        let changed = set_settings(&self.masters, self.settings.clone(), job.global.timeout).await;
+        changed.map_err(|error| needs_masters(Failure::write(job.source.what, &error)))?;
         report.settings_changed = self.settings.len();
         Ok(())
     }
@@ -144,47 +126,13 @@ impl MetadataChanges {
 
     /// Returns true if the cluster had another policy.
     async fn apply_scaling(&self, job: &Job<'_>, policy: &SplitPolicy) -> Result<bool, Error> {
-        // The pattern names every field, so that a new one does not compile until it is restored.
-        let SplitPolicy {
-            keep_together: _,
-            paused,
-            enabled,
-            shard_bytes_max,
-            hot_requests_per_s,
-            hot_excess_percent,
-            is_default_rate_chosen,
-            merges,
-        } = *policy;
-        let hot_by_capacity = is_hot_by_capacity(hot_requests_per_s, is_default_rate_chosen);
         let (masters, timeout) = (&self.masters, job.global.timeout);
-        let current = masters.scaling(timeout).await?;
         // A restore never resumes a controller that this cluster's operator has paused.
-        let pauses = paused && !current.paused;
+        let pauses = policy.paused && !masters.scaling(timeout).await?.paused;
         if pauses {
             masters.switch_controller(SCALING, true, timeout).await?;
         }
-        let wanted = wire::ScalingPolicy {
-            enabled,
-            shard_bytes_max,
-            hot_requests_per_s,
-            hot_excess_percent,
-            hot_by_capacity,
-            merges,
-        };
-        if current.policy == Some(wanted) {
-            return Ok(pauses);
-        }
-        let request = wire::ChangeScalingRequest {
-            enabled: Some(enabled),
-            shard_bytes_max: Some(shard_bytes_max),
-            hot_requests_per_s: Some(hot_requests_per_s),
-            hot_excess_percent: Some(hot_excess_percent),
-            hot_by_capacity,
-            merges: Some(merges),
-            cause: CAUSE.into(),
-            ..Default::default()
-        };
-        masters.change_scaling(request, timeout).await.map(|_| true)
+        Ok(set_scaling(masters, policy, timeout).await? || pauses)
     }
 
     /// Applies the changes of users and roles, and waits for the nodes to store them.
@@ -253,8 +201,55 @@ async fn plan_access(
     let mut wanted = plan.access.clone();
     keep_later_changes(&mut wanted, &events, warnings);
     let changes = access_changes(&mut table, &wanted, warnings);
+    let widens = |change: &&AccessChange| {
+        matches!(
+            change,
+            AccessChange::Grant(..) | AccessChange::AddToUser(..)
+        )
+    };
+    warnings.extend(
+        changes.iter().filter(widens).map(|change| {
+            format!("the cluster has this name already, and the restore will {change}")
+        }),
+    );
     let accounts = restorable_accounts(&table, wanted.accounts, warnings);
     Ok((changes, accounts))
+}
+
+/// Removes from `wanted` the users and roles that an operator has changed or removed in the target
+/// cluster since an earlier restore into it. That may have been a revocation, which the backup of
+/// another cluster cannot know.
+fn keep_later_changes(
+    wanted: &mut AccessTable,
+    events: &[wire::ControlEvent],
+    warnings: &mut Vec<String>,
+) {
+    let is_restore = |event: &&wire::ControlEvent| {
+        LoggedRestore::parse(event).is_some_and(|restore| restore.is_finished)
+    };
+    let later = events.iter().skip_while(|event| !is_restore(event));
+    let changed = later
+        .filter(|event| event.action.starts_with("change-") || event.action.starts_with("remove-"));
+    let subjects: BTreeSet<&str> = changed.map(|event| event.subject.as_str()).collect();
+    let mut keeps = |kind: &str, name: &Name| {
+        let is_changed = subjects.contains(&*format!("{kind} {name}"));
+        warnings.extend(is_changed.then(|| {
+            format!("{kind} {name} is left as it is, because it was changed or removed after an earlier restore")
+        }));
+        !is_changed
+    };
+    wanted.users.retain(|name, _| keeps("user", name));
+    wanted.roles.retain(|name, _| keeps("role", name));
+    let (accounts, users) = (&mut wanted.accounts, &wanted.users);
+    accounts
+        .passwords
+        .retain(|name, _| users.contains_key(name));
+    accounts
+        .etcd_users
+        .retain(|name, _| users.contains_key(name));
+    accounts
+        .etcd_roles
+        .retain(|name, _| wanted.roles.contains_key(name));
 }
 
 /// Returns the event log, oldest first.

@@ -1,7 +1,6 @@
 //! `catena backup restore`: checks a backup, and then loads it into an empty cluster, puts some of its
 //! keys back into a running one, or writes it to a file.
 
-mod access;
 mod load;
 mod logged;
 mod metadata;
@@ -12,7 +11,6 @@ mod rows;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use catena_backup::BackupStore;
 use catena_backup::read::{Backup, Plan};
 use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange};
@@ -41,6 +39,7 @@ use crate::commands::data::dump::Destination;
 use crate::commands::data::room::{EvictionArgs, Room};
 use crate::commands::data::{Encoding, collections};
 
+pub(crate) use self::load::{NOT_EMPTY, check_empty};
 pub(super) use self::rows::incomplete_collections;
 
 /// Arguments of `catena backup restore`.
@@ -185,7 +184,7 @@ pub(super) async fn run(
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let what = &args.source.what("restore");
+    let what = &args.source.what("backup restore");
     let range = args.range(what)?;
     let (store, clusters) = args.source.open(what, global).await?;
     // Before the backup is read, which can take long.
@@ -197,7 +196,7 @@ pub(super) async fn run(
         }
         None => Target::Cluster(connect(what, &args, global).await?),
     };
-    let (from, backup) = choose(what, &args.source, &store, &clusters).await?;
+    let (from, backup) = args.source.choose(what, &store, &clusters).await?;
     let (plan, newest_ms) = &Box::pin(choose_plan(what, &backup, &range, &mut args)).await?;
     let seen = plan.position_max.max(Seq::new(args.above.unwrap_or(0)));
     let floor = VersionFloor::above(seen, plan.newest_ms().unwrap_or(u64::MAX));
@@ -450,38 +449,6 @@ async fn connect(what: &str, args: &Args, global: &Global) -> Result<Client, Fai
         load::check_empty(what, &client).await?;
     }
     Ok(client)
-}
-
-/// Selects the backup. Among several, those of clusters that were never written to do not count:
-/// the new cluster may already back up to the same store.
-async fn choose(
-    what: &str,
-    source: &StoreArgs,
-    store: &BackupStore,
-    clusters: &[ClusterId],
-) -> Result<(ClusterId, Backup), Failure> {
-    let failed = |why| source.failure(what, &why);
-    let mut candidates = Vec::new();
-    for cluster in clusters {
-        let backup = Backup::open(store, *cluster).await.map_err(failed)?;
-        if clusters.len() == 1 || backup.has_writes().await.map_err(failed)? {
-            candidates.push((*cluster, backup));
-        }
-    }
-    candidates
-        .pop()
-        .filter(|_| candidates.is_empty())
-        .ok_or_else(|| {
-            let all: Vec<String> = clusters.iter().map(ToString::to_string).collect();
-            Failure::usage(
-                what,
-                format!(
-                    "the store holds backups of several clusters: {}",
-                    all.join(", ")
-                ),
-                "choose one with --from-cluster; `catena backup list` shows their times",
-            )
-        })
 }
 
 /// The age below which a time that the backup lacks may only be waiting for its upload.

@@ -1,50 +1,100 @@
-//! The changes that give a cluster the users and roles of a backup. No I/O.
+//! The changes that give a cluster the settings, scaling policy, users and roles of a backup, for a
+//! restore and for a standby.
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
-use catena_proto::access::{AccessChange, AccessTable, AccountChange, Accounts, Name, User};
+use catena_client::admin::ClusterView;
+use catena_client::{Error, Masters};
+use catena_proto::access::{AccessChange, AccessTable, AccountChange, Accounts, User};
+use catena_proto::settings::Settings;
+use catena_proto::split_policy::{SplitPolicy, is_hot_by_capacity};
 use catena_proto::wire;
 
-use super::logged::LoggedRestore;
+use crate::cli::cluster;
+use crate::cli::exit::Failure;
+use crate::commands::admin::settings::decode_settings;
 
-/// Removes from `wanted` the users and roles that an operator has changed or removed in the target
-/// cluster since an earlier restore into it. That may have been a revocation, which the backup of
-/// another cluster cannot know.
-pub(super) fn keep_later_changes(
-    wanted: &mut AccessTable,
-    events: &[wire::ControlEvent],
-    warnings: &mut Vec<String>,
-) {
-    let is_restore = |event: &&wire::ControlEvent| {
-        LoggedRestore::parse(event).is_some_and(|restore| restore.is_finished)
+/// The cause of the events.
+const CAUSE: &str = "restore from a backup";
+
+/// Returns the settings in which `wanted` differs from the cluster.
+pub(crate) fn setting_changes(
+    what: &str,
+    view: &ClusterView,
+    wanted: &Settings,
+) -> Result<Vec<wire::SettingValue>, Failure> {
+    let held = decode_settings(what, cluster::config(view).settings)?;
+    let changes = held
+        .changes_to(wanted)
+        .map(|(setting, _, value)| wire::SettingValue {
+            name: setting.name.to_owned(),
+            value,
+        });
+    Ok(changes.collect())
+}
+
+/// Applies the result of [`setting_changes`] on all nodes at once.
+pub(crate) async fn set_settings(
+    masters: &Masters,
+    values: Vec<wire::SettingValue>,
+    timeout: Duration,
+) -> Result<(), Error> {
+    if values.is_empty() {
+        return Ok(());
+    }
+    let request = wire::ChangeSettingsRequest {
+        values,
+        cause: CAUSE.into(),
+        at_once: true,
+        ..Default::default()
     };
-    let later = events.iter().skip_while(|event| !is_restore(event));
-    let changed = later
-        .filter(|event| event.action.starts_with("change-") || event.action.starts_with("remove-"));
-    let subjects: BTreeSet<&str> = changed.map(|event| event.subject.as_str()).collect();
-    let mut keeps = |kind: &str, name: &Name| {
-        let is_changed = subjects.contains(&*format!("{kind} {name}"));
-        warnings.extend(is_changed.then(|| {
-            format!("{kind} {name} is left as it is, because it was changed or removed after an earlier restore")
-        }));
-        !is_changed
+    masters.change_settings(request, timeout).await.map(drop)
+}
+
+/// Applies a policy without its patterns and its pause. Returns true if the cluster had another one.
+pub(crate) async fn set_scaling(
+    masters: &Masters,
+    policy: &SplitPolicy,
+    timeout: Duration,
+) -> Result<bool, Error> {
+    // The pattern names every field, so that a new one does not compile until it is restored.
+    let SplitPolicy {
+        keep_together: _,
+        paused: _,
+        enabled,
+        shard_bytes_max,
+        hot_requests_per_s,
+        hot_excess_percent,
+        is_default_rate_chosen,
+        merges,
+    } = *policy;
+    let hot_by_capacity = is_hot_by_capacity(hot_requests_per_s, is_default_rate_chosen);
+    let wanted = wire::ScalingPolicy {
+        enabled,
+        shard_bytes_max,
+        hot_requests_per_s,
+        hot_excess_percent,
+        hot_by_capacity,
+        merges,
     };
-    wanted.users.retain(|name, _| keeps("user", name));
-    wanted.roles.retain(|name, _| keeps("role", name));
-    let (accounts, users) = (&mut wanted.accounts, &wanted.users);
-    accounts
-        .passwords
-        .retain(|name, _| users.contains_key(name));
-    accounts
-        .etcd_users
-        .retain(|name, _| users.contains_key(name));
-    accounts
-        .etcd_roles
-        .retain(|name, _| wanted.roles.contains_key(name));
+    if masters.scaling(timeout).await?.policy == Some(wanted) {
+        return Ok(false);
+    }
+    let request = wire::ChangeScalingRequest {
+        enabled: Some(enabled),
+        shard_bytes_max: Some(shard_bytes_max),
+        hot_requests_per_s: Some(hot_requests_per_s),
+        hot_excess_percent: Some(hot_excess_percent),
+        hot_by_capacity,
+        merges: Some(merges),
+        cause: CAUSE.into(),
+        ..Default::default()
+    };
+    masters.change_scaling(request, timeout).await.map(|_| true)
 }
 
 /// Returns the accounts to restore, unless a cluster that has `table` would refuse them.
-pub(super) fn restorable_accounts(
+pub(crate) fn restorable_accounts(
     table: &AccessTable,
     wanted: Accounts,
     warnings: &mut Vec<String>,
@@ -72,7 +122,7 @@ pub(super) fn restorable_accounts(
 
 /// Adds `wanted` to `table`, and returns those changes. A user or role that exists in both gets the
 /// rights and tokens of both, so the restore never locks its own operator out.
-pub(super) fn access_changes(
+pub(crate) fn access_changes(
     table: &mut AccessTable,
     wanted: &AccessTable,
     warnings: &mut Vec<String>,
@@ -116,18 +166,6 @@ pub(super) fn access_changes(
             false
         }
     });
-    let widens = |change: &&AccessChange| {
-        matches!(
-            change,
-            AccessChange::Grant(..) | AccessChange::AddToUser(..)
-        )
-    };
-    let widened = all.iter().filter(widens);
-    warnings.extend(
-        widened.map(|change| {
-            format!("the cluster has this name already, and the restore will {change}")
-        }),
-    );
     all
 }
 
@@ -164,7 +202,7 @@ mod tests {
             .expect("a change");
         assert_eq!(merged.users, with(&["new", "a"]).users);
         assert!(warnings[0].contains("at most 2 tokens"), "{warnings:?}");
-        assert!(warnings[1].contains("to user app"), "{warnings:?}");
+        assert!(only.to_string().contains("to user app"), "{only}");
         assert!(access_changes(&mut merged.clone(), &with(&["a"]), &mut warnings).is_empty());
     }
 }
