@@ -507,7 +507,13 @@ fn every_copy_that_succeeds_during_drains_splits_merges_and_store_faults_matches
     let flags = ["--workload", "copies", "--faults", "kill", "--seed", "2"];
     let flags = [&flags[..], &["--history", &history]].concat();
     let (stderr, summary) = live_with("--seconds 20 --nodes 4", &flags);
-    for copy in ["export", "snapshot scan", "restore", "restore to a file"] {
+    for copy in [
+        "export",
+        "snapshot scan",
+        "restore",
+        "restore to a file",
+        "promoted standby",
+    ] {
         let promise = format!("every {copy} matches the history");
         assert!(has_kept(&summary, &promise), "{summary:#}");
     }

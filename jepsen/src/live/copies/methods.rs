@@ -26,14 +26,20 @@ pub(super) enum Method {
     Scan,
     Restore,
     RestoreToFile,
+    Standby,
 }
 
 impl Method {
-    pub(super) const ALL: [Self; 4] =
-        [Self::Export, Self::Scan, Self::Restore, Self::RestoreToFile];
+    pub(super) const ALL: [Self; 5] = [
+        Self::Export,
+        Self::Scan,
+        Self::Restore,
+        Self::RestoreToFile,
+        Self::Standby,
+    ];
 
     pub(super) const fn is_restore(self) -> bool {
-        matches!(self, Self::Restore | Self::RestoreToFile)
+        matches!(self, Self::Restore | Self::RestoreToFile | Self::Standby)
     }
 
     /// Returns the method's name in the progress output.
@@ -43,6 +49,7 @@ impl Method {
             Self::Scan => "a snapshot scan",
             Self::Restore => "a restore",
             Self::RestoreToFile => "a restore to a file",
+            Self::Standby => "a standby",
         }
     }
 
@@ -53,16 +60,17 @@ impl Method {
             Self::Scan => "every snapshot scan matches the history",
             Self::Restore => "every restore matches the history",
             Self::RestoreToFile => "every restore to a file matches the history",
+            Self::Standby => "every promoted standby matches the history",
         }
     }
 }
 
 impl Copies<'_> {
-    /// Makes a copy. Only restores use the time `to_ms`.
+    /// Makes a copy. Only restores use the time `to_ms`, and a standby sets it.
     pub(super) async fn copy(
         &self,
         method: Method,
-        to_ms: u64,
+        to_ms: &mut u64,
         rng: &mut Rng,
     ) -> Result<Vec<Row>, NoCopy> {
         let (endpoints, to) = (self.endpoints(), to_ms.to_string());
@@ -77,12 +85,18 @@ impl Copies<'_> {
                 let args = [&restore[..], &["--prefix", PREFIX, "--to-file", "-"]].concat();
                 parse_export(&self.program.run(&args).await?)
             }
-            Method::Restore => {
+            Method::Restore | Method::Standby => {
                 let dir = tempfile::tempdir_in(&self.dir).map_err(NoCopy::failed)?;
                 let cluster = self.program.start_cluster(dir.path()).await?;
                 let args = [&restore[..], &["--endpoints", &cluster.endpoints]].concat();
-                let rows = match self.program.run(&args).await {
-                    Ok(_) => scan(&cluster.endpoints, rng).await,
+                let filled = if method == Method::Standby {
+                    let promoted = Box::pin(self.follow_and_promote(&cluster.endpoints, rng)).await;
+                    promoted.map(|cut_ms| *to_ms = cut_ms)
+                } else {
+                    self.program.run(&args).await.map(drop)
+                };
+                let rows = match filled {
+                    Ok(()) => scan(&cluster.endpoints, rng).await,
                     Err(why) => Err(why),
                 };
                 cluster.stop().await;
@@ -161,6 +175,6 @@ fn parse_export(export: &[u8]) -> Result<Vec<Row>, NoCopy> {
     rows.iter().map(|line| parse(line).map(row)).collect()
 }
 
-fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, NoCopy> {
+pub(super) fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, NoCopy> {
     serde_json::from_slice(json).map_err(|why| NoCopy::Broken(format!("invalid output: {why}")))
 }

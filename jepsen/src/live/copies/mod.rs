@@ -1,11 +1,12 @@
-//! The `copies` workload: exports, snapshot scans and restores during a run. Each one may fail, but
-//! one that succeeds must be a state that the recorded writes allow.
+//! The `copies` workload: exports, snapshot scans, restores and standbys during a run. Each one may
+//! fail, but one that succeeds must be a state that the recorded writes allow.
 //!
 //! | module | job |
 //! |---|---|
 //! | `history` | the writes, and the states that they allow (pure) |
 //! | `writer` | performs and records the writes |
 //! | `methods` | the ways to copy them |
+//! | `standby` | the way through a standby |
 //! | `program` | runs the program under test |
 //! | `faults` | drains, splits, merges, refused connections and faults of the backup store |
 //! | `results` | the checks of the summary (pure) |
@@ -21,6 +22,7 @@ mod history;
 mod methods;
 mod program;
 mod results;
+mod standby;
 mod writer;
 
 use std::path::PathBuf;
@@ -241,12 +243,12 @@ impl<'a> Copies<'a> {
     async fn attempt(
         &self,
         method: Method,
-        to_ms: u64,
+        mut to_ms: u64,
         session: &Session<'_>,
         rng: &mut Rng,
     ) -> Result<(), String> {
         let began_ms = now_ms();
-        let copy = self.copy(method, to_ms, rng).await;
+        let copy = self.copy(method, &mut to_ms, rng).await;
         let span = if method.is_restore() {
             Span::new(to_ms, to_ms)
         } else {

@@ -11,6 +11,7 @@ use super::move_in::{RealEtcd, Switch};
 use super::{add_user_as_in_the_guide, healthy_member, retry_until};
 use crate::etcd::port::address;
 use crate::harness::Cluster;
+use crate::harness::standby::{Pair, wait_current};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/shop/configmaps";
 const WIDGETS: &str = "/apis/example.test/v1/namespaces/shop/widgets";
@@ -101,6 +102,43 @@ fn a_running_api_server_moves_in_from_etcd() {
     keep_working(&kube, "after", 5);
     expire_an_event(&kube);
     etcd.import(&cluster, "--check").ended(0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_running_api_server_fails_over_to_a_standby() {
+    if require::skips_long_check() {
+        return;
+    }
+    let Some(programs) = Programs::find() else {
+        return;
+    };
+    let pair = Pair::start("--nodes 1", "--nodes 1");
+    let switch = Switch::to(address(&pair.primary, 1));
+    let kube = ControlPlane::start_at(programs, switch.addr);
+    kube.run("create namespace shop");
+    define_widgets(&kube);
+    kube.run("create deployment web --image=none --replicas=2");
+    let _follower = pair.follow("follower", &[]);
+    keep_working(&kube, "before", 3);
+    let widget = kube.json("get widget before --output json");
+    wait_current(&pair.standby);
+
+    // The API server's cache has an object that the standby lacks.
+    pair.standby.json(&["standby", "promote"]);
+    kube.run("create configmap lost");
+    switch.turn(Some(address(&pair.standby, 1)));
+    drop(pair.primary);
+    kube.wait_ready();
+    retry_until("the API server has listed again", || {
+        let cached = format!("get --raw {CONFIG_MAPS}?resourceVersion=0");
+        let cached = kube.kubectl(&cached, &Value::Null).text();
+        cached.contains("before-a") && !cached.contains(r#""lost""#)
+    });
+    kube.kubectl("replace --validate=false --filename -", &widget)
+        .ended(0);
+    keep_working(&kube, "after", 5);
+    expire_an_event(&kube);
 }
 
 /// Checks the API server and its controllers just after a fault.
