@@ -26,6 +26,8 @@ use crate::runtime::storage::read_pool::Lane;
 /// The file in the data directory with the time of the newest fence. A restart without the store
 /// must not open the cluster.
 const FENCE_FILE: &str = "fence";
+/// Name of the alarm of a node that has found an invalid fence.
+const FENCE_IGNORED: &str = "FENCE_IGNORED";
 /// The interval between two reads of a standby's progress.
 const READ_EVERY: Duration = Duration::from_millis(100);
 
@@ -68,12 +70,19 @@ impl StandbyContext {
             // The backup reports a store that fails.
             let found = backup.read_fence().await.ok();
             let new = found.filter(|fence| mode.is_new_fence(fence.at_ms));
-            if let Some(fence) = new.filter(|fence| rejected.as_ref() != Some(fence)) {
+            if rejected
+                .take_if(|old| Some(&*old) != new.as_ref())
+                .is_some()
+            {
+                *mode.ignored_fence.lock() = None;
+            }
+            if let Some(fence) = new.filter(|_| rejected.is_none()) {
                 let contents = fence.signed_contents(self.topology.config().cluster);
                 match self.security.verify_fence(&contents, &fence.signature) {
                     Ok(()) => self.stop_writes(fence.at_ms).await,
                     Err(why) => {
                         tracing::error!(why, "ignoring the fence in the backup store");
+                        *mode.ignored_fence.lock() = Some((clock::wall_ms(), why));
                         rejected = Some(fence);
                     }
                 }
@@ -169,5 +178,11 @@ pub(crate) fn alarms(mode: &NodeMode) -> impl Iterator<Item = Alarm> + use<> {
                  or run `catena standby resume` if it is not in use"
             .into(),
     });
-    late.into_iter().chain(fenced)
+    let ignored = mode.ignored_fence.lock().clone();
+    let ignored = ignored.map(|(since_ms, why)| Alarm {
+        name: FENCE_IGNORED,
+        since_ms,
+        detail: format!("a standby may have been promoted, but its fence is invalid: {why}"),
+    });
+    late.into_iter().chain(fenced).chain(ignored)
 }

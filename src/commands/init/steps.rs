@@ -79,7 +79,13 @@ pub(super) fn of(plan: &Plan<'_>) -> Vec<Step> {
     steps.extend(start_steps(&plan.machines));
     if let Some(cluster) = plan.new_cluster {
         let text = "Connect. The cluster serves once all its masters and nodes have started:";
-        check.push("catena put greeting hello".into());
+        // The cluster may become a standby, which must be empty.
+        check.extend(
+            cluster
+                .ca_dir
+                .is_none()
+                .then(|| "catena put greeting hello".into()),
+        );
         steps.push(Step::here("check", text, check));
         steps.extend(cluster.resp_port.map(|port| redis_step(plan, port)));
         steps.extend(cluster.etcd_port.map(|port| etcd_step(plan, port)));

@@ -46,7 +46,7 @@ fn users_and_quotas_follow_and_only_an_admin_of_the_primarys_ca_can_fence_it() {
         "role revoke shop --write shop/",
         "quota remove logs/",
         "quota set shop/ --bytes 2GiB",
-        "settings set lease_ms=777",
+        "settings set lease_ms=777 --at-once",
     ] {
         ok(primary, change);
     }
@@ -72,7 +72,9 @@ fn users_and_quotas_follow_and_only_an_admin_of_the_primarys_ca_can_fence_it() {
     as_user(&["get", "shop/a"]).ended(0);
     as_user(&["put", "shop/a", "2"]).ended(7);
 
-    primary.wait_logged(1, "ignoring the fence");
+    wait_until("the fence is ignored", || {
+        listed(primary, "status").contains("FENCE_IGNORED")
+    });
     ok(primary, "put shop/a 3");
     let [cert, key] = ["CATENA_CERT_FILE", "CATENA_KEY_FILE"].map(|name| admin_file(primary, name));
     let fence = format!("standby promote --fence --fence-cert {cert} --fence-key {key}");
@@ -81,6 +83,7 @@ fn users_and_quotas_follow_and_only_an_admin_of_the_primarys_ca_can_fence_it() {
         true
     );
     wait_until("the primary is fenced", || state(primary)["fenced"] == true);
+    assert!(!listed(primary, "status").contains("FENCE_IGNORED"));
 
     // The fence outlasts a restart without masters and without the store.
     pair.primary.kill_master(1);

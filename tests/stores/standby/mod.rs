@@ -58,7 +58,7 @@ fn a_planned_switch_loses_nothing_and_keeps_versions_ttls_and_collections() {
     assert!(!watch.log().contains("old"));
     for request in ["get log", "put log y", "scan"] {
         assert_eq!(
-            admin(standby, request).ended(1).error()["code"],
+            admin(standby, request).ended(5).error()["code"],
             "not_primary"
         );
     }
@@ -92,7 +92,7 @@ fn a_planned_switch_loses_nothing_and_keeps_versions_ttls_and_collections() {
     );
     let stopped = ok(primary, "standby hand-over");
     assert_eq!(
-        admin(primary, "put z later").ended(1).error()["code"],
+        admin(primary, "put z later").ended(5).error()["code"],
         "not_primary"
     );
     redis.redis.run("SET late 1").expect_error("READONLY");
@@ -102,9 +102,10 @@ fn a_planned_switch_loses_nothing_and_keeps_versions_ttls_and_collections() {
     assert!(promoted["cut"].as_str() >= stopped["last_write"].as_str());
     assert_eq!(follower.wait_exit(), Some(0));
 
+    // The rows of collections have the seal of their cluster.
     let native = |cluster| {
         let mut rows = contents(cluster);
-        rows.retain(|key, _| !key.contains("resp/") && key != "null");
+        rows.retain(|key, _| !key.contains("resp/") && !key.contains("base64"));
         rows
     };
     assert_eq!(native(standby), native(primary));
@@ -124,7 +125,7 @@ fn a_planned_switch_loses_nothing_and_keeps_versions_ttls_and_collections() {
     let version = ok(standby, "put z new")["version"].as_u64();
     assert!(version > promoted["version_floor"].as_u64() && version > last);
     assert_eq!(ok(standby, "standby promote")["cut"], promoted["cut"]);
-    assert_eq!(pair.follow("late", &[]).wait_exit(), Some(0));
+    assert_eq!(pair.follow("late", &[]).wait_exit(), Some(2));
 
     ok(primary, "standby resume");
     ok(primary, "put z again");
@@ -161,6 +162,12 @@ fn a_standby_is_promoted_without_primary_and_store_but_only_on_request() {
     assert_refused(&pair.standby, "standby promote", "--force");
     let promoted = ok(&pair.standby, "standby promote --force");
     assert_eq!(promoted["lost_nothing"], false);
+    assert_eq!(
+        admin(&pair.standby, "standby promote --fence")
+            .ended(6)
+            .json()["fenced"],
+        false
+    );
     ok(&pair.standby, "get lock");
     assert_eq!(ok(&pair.standby, "get key")["value"], "2");
     wait_until("TTLs run again", || {

@@ -17,6 +17,8 @@ pub(crate) struct NodeMode {
     announced: watch::Sender<bool>,
     /// The follower's progress as last read, if this node of a standby has that row.
     pub(crate) progress: Mutex<Option<FollowerProgress>>,
+    /// The time at which the node has found an invalid fence in the store, and its fault.
+    pub(crate) ignored_fence: Mutex<Option<(u64, String)>>,
 }
 
 /// The part of a follower's progress that a node reports.

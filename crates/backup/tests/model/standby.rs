@@ -224,9 +224,9 @@ async fn ttls_run_down_with_the_primarys_log_time_and_not_during_its_outages() {
     let node = rig.start(1);
     settle(&node).await;
     let mut standby = Standby::load(&rig).await;
-    for (ms, log_ms) in [(20, 20), (500, 0), (30, 30)] {
+    for (ms, log_ms, writes) in [(20, 20, 0), (500, 0, 3), (30, 30, 3)] {
         rig.world.lock().tick(ms, log_ms);
-        rig.write(3);
+        rig.write(writes);
         while node.ship_logs().await {}
         standby.follow(&rig).await;
     }

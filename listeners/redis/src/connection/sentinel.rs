@@ -142,10 +142,10 @@ impl Connection {
     }
 
     /// Refuses the first command of a connection that was opened while this node is cut off, or
-    /// while a restore loads the cluster, and closes the connection.
+    /// in a standby or during a restore, and closes the connection.
     pub(super) fn turn_away(&mut self, args: &[Bytes]) {
-        let why = "UNAVAILABLE this node is cut off from its cluster, or a restore has not \
-                   finished: use another node, or try again later";
+        let why = "UNAVAILABLE this node is cut off from its cluster, the cluster is a standby, or a \
+                   restore has not finished: use another node, or try again later";
         let error = Reply::Error(why.into(), ErrorKind::Unavailable);
         if let Some(refusal) = refusal_of(args, self.service_name(), error) {
             self.push(Unit::Ready(refusal));

@@ -21,6 +21,10 @@ use crate::commands::admin::backup::store::StoreArgs;
 /// The keys with appends whose values are read at once. Each may have the largest size.
 const APPENDS_AT_ONCE: usize = 32;
 
+/// The reason why a standby does not advance after its final cut.
+pub(super) const UNFINISHED: &str =
+    "a promotion has begun, which `catena standby promote` finishes";
+
 /// The backup of a primary.
 pub(super) struct Source {
     pub(super) args: StoreArgs,
@@ -162,6 +166,9 @@ async fn commit(
     let staged = tenure.update(|progress| {
         (progress.cut, progress.cut_ms) = (Some(blob), cut.bookmark.at_ms);
         progress.set_phase(phase);
+        if phase == Phase::Final {
+            UNFINISHED.clone_into(&mut progress.why);
+        }
     });
     staged.await?;
     apply(tenure, metadata, cut.changes).await

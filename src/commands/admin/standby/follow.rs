@@ -13,7 +13,7 @@ use catena_proto::standby::{ClusterMode, StandbyConfig};
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cuts::{Halt, Replica, Source};
+use super::cuts::{Halt, Replica, Source, UNFINISHED};
 use super::load::Load;
 use super::mode;
 use super::policies;
@@ -78,10 +78,7 @@ impl Event {
             Self::Loaded { cut, rows } => format!("loaded {} as of {cut}", format_keys(*rows)),
             Self::Following { cut } => format!("following the primary from {cut}"),
             Self::Waiting { why } => format!("waiting: {why}"),
-            Self::Promoted { cut } => format!(
-                "this cluster has been promoted with the state of {cut}; only a new, empty cluster \
-                 can be a standby"
-            ),
+            Self::Promoted { cut } => format!("promoted with the state of {cut}"),
         };
         if output.is_json() {
             output.json(self)?;
@@ -124,14 +121,16 @@ pub(super) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
 }
 
 /// Makes the cluster a standby unless it is one, and opens its primary's backup. Returns `None` if
-/// it has been promoted.
+/// it has been promoted, and the command stays.
 async fn begin(args: &Args, standby: &Standby<'_>) -> Result<Option<Source>, Failure> {
     let (what, global) = (standby.what, standby.global);
     let view = cluster::poll(global).await?;
     let held = mode::of(what, &view)?;
     let is_standby = held.mode == ClusterMode::Standby;
     if held.primary.is_some() && !is_standby {
-        return Ok(None);
+        let help = "pass the --endpoints of a new, empty cluster";
+        let promoted = Failure::usage(what, "this cluster has been promoted", help);
+        return if args.stay { Ok(None) } else { Err(promoted) };
     }
     let (store, mut clusters) = args.source.open(what, global).await?;
     // The standby may back up to the same store.
@@ -262,7 +261,7 @@ impl Follower<'_, '_> {
                 heard.take_if(|(last, _)| last != version);
                 let silence = heard.get_or_insert((*version, Instant::now())).1.elapsed();
                 if matches!(progress.phase(), Phase::Final | Phase::Raising) {
-                    return Some("a promotion has begun, which `catena standby promote` finishes");
+                    return Some(UNFINISHED);
                 }
                 let is_free =
                     [0, standby.id].contains(&progress.follower) || silence >= SILENCE_MAX;

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::tenure::Standby;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Format, Output, warn};
+use crate::cli::output::{Format, Output, note, warn};
 use crate::cli::{Global, arguments, cluster};
 use crate::commands::admin::backup::store::time;
 use crate::commands::admin::progress::Spinner;
@@ -90,7 +90,7 @@ pub(super) async fn hand_over(
     }
     if backup.state != BackupState::Current {
         let why = format!(
-            "the backup is {}, so no standby would get the last writes",
+            "the backup's state is `{}`, so no standby would get the last writes",
             backup.state
         );
         return Err(refused(
@@ -101,6 +101,9 @@ pub(super) async fn hand_over(
     }
     let mode = ClusterMode::ReadOnly;
     let stopped = set(what, global, &view, StandbyConfig { mode, ..held }).await?;
+    if !output.is_json() {
+        note("the cluster refuses writes until `catena standby resume`; waiting for the backup\n");
+    }
     let spinner = Spinner::new();
     let finished = timeout(
         args.max_wait,
@@ -118,7 +121,7 @@ pub(super) async fn hand_over(
     let at = time(last_write_ms);
     let text = format!(
         "the cluster refuses writes, and the store has all of them, up to {at}\n\
-         next, on the standby: catena standby promote --planned {at}"
+         next, on the standby: catena standby promote --planned {at} --fence"
     );
     if output.is_json() {
         return output.json(&ModeLine {

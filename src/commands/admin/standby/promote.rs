@@ -46,9 +46,9 @@ lock that was taken or renewed after it can have two holders. The command is saf
 Without --fence, the primary is not affected, so a promotion is also a rehearsal.
 
 Examples:
-  catena standby promote --fence      # the primary is lost
-  catena standby promote --force      # the store is lost too
-  catena standby promote --planned    # after `catena standby hand-over` on the primary")]
+  catena standby promote --fence              # the primary is lost
+  catena standby promote --force              # the store is lost too
+  catena standby promote --planned --fence    # after `catena standby hand-over` on the primary")]
 pub(crate) struct Args {
     /// Fail unless the primary has been handed over, and the standby gets all its writes up to TIME,
     /// which `hand-over` prints [default: now, which needs the primary's next upload]
@@ -68,7 +68,7 @@ pub(crate) struct Args {
     /// The key of --fence-cert
     #[arg(long, value_name = "FILE", requires = "fence_cert", value_parser = arguments::path())]
     fence_key: Option<PathBuf>,
-    /// The primary's backup store [default: the one that the follower was given]
+    /// The primary's backup store [default: until the promotion, the follower's]
     #[arg(long, value_parser = arguments::store)]
     store: Option<String>,
     /// The highest version that clients may have seen. Needed only if this machine's clock is wrong
@@ -135,6 +135,7 @@ pub(super) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
         }
         promoted?;
     }
+    let mut unfenced = None;
     if let Some(fence) = fence {
         let write = async |source: Source| {
             let written = fence.write(&source.store, primary).await;
@@ -142,12 +143,7 @@ pub(super) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
         };
         let written = async { write(open().await?).await }.await;
         report.fenced = written.is_ok();
-        report.warnings.extend(written.err().map(|failure| {
-            format!(
-                "the primary is not fenced: {}; repeat the command with --store",
-                failure.why
-            )
-        }));
+        unfenced = written.err();
     }
     for key in standby.own_keys().await? {
         standby
@@ -157,7 +153,20 @@ pub(super) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
             .map_err(|error| standby.failed(&error))?;
     }
     report.cut = time(report.cut_ms);
-    report.print(output)
+    report.print(output)?;
+    let Some(failure) = unfenced else {
+        return Ok(());
+    };
+    output.flush()?;
+    Err(Failure {
+        status: Exit::Unknown as u8,
+        why: format!(
+            "the cluster is promoted, but its primary is not fenced: {}",
+            failure.why
+        ),
+        help: "repeat the command with --fence, and the primary's own store as --store".into(),
+        ..failure
+    })
 }
 
 /// Signs the fence before anything is changed, so that a wrong certificate stops the command.
@@ -339,7 +348,7 @@ async fn catch_up(
         return Ok(());
     }
     let help = format!(
-        "nothing was changed; {}; or pass --force to promote with the state of {}",
+        "nothing was changed; {}; or pass --force to lose the writes after {}",
         failure.help,
         time(replica.bookmark.at_ms)
     );
@@ -423,7 +432,7 @@ impl Report {
         );
         lines.extend(
             self.fenced.then(|| {
-                "the primary refuses writes once it has seen the fence in its store".into()
+                "the fence is in the store; check that the primary, if it runs, raises CLUSTER_FENCED".into()
             }),
         );
         output.line(lines.join("\n").as_bytes())

@@ -5,6 +5,7 @@
 //! A call's future is copied several times, and allocated. Rare paths are boxed to keep it small.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::{
@@ -44,6 +45,10 @@ use crate::runtime::server::response_size::{element_bytes, split_watch};
 use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
 use crate::watch::runtime::WatchStream;
+
+/// The time after which a standby refuses a watch. The SDKs of every release reopen a refused one
+/// without a pause, and a standby may refuse it for months.
+const STANDBY_WATCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
@@ -528,6 +533,9 @@ impl wire::kv_server::Kv for KvService {
         let by = Requester::of(&request);
         let allow_partial = request.get_ref().allow_partial;
         let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
+        if self.ctx.topology.mode.is_standby() {
+            self.ctx.lifecycle.sleep(STANDBY_WATCH_PAUSE).await;
+        }
         let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
         let (sender, start) = (by.sender.clone(), call.range.start.clone());

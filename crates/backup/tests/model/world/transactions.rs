@@ -163,7 +163,7 @@ impl World {
         effects: Effects,
     ) -> LogPosition {
         self.now_ms += 1;
-        let timestamp = Some(self.now_ms);
+        let timestamp = Some(self.head_ms());
         let shard = self.shard(id);
         let (seq, mut state) = (Seq::new(shard.states.len() as u64), shard.state().clone());
         state.log_time = state.log_time.plus_ms(3);
