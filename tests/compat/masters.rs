@@ -59,6 +59,8 @@ const ADDED_LATER: &[&str] = &[
     "Change::CreateGrowing",
     "Change::CreateGrouped",
     "Change::SetReplicas",
+    "Change::SetStandby",
+    "Change::AdoptStandby",
 ];
 
 /// Returns the state that the release had when it closed the directory.

@@ -161,8 +161,8 @@ pub(crate) fn alarms(mode: &NodeMode) -> impl Iterator<Item = Alarm> + use<> {
     let late = status(mode).filter(|status| status.is_late).zip(progress);
     let late = late.map(|(status, progress)| {
         let why = match (&*status.why, status.cut_ms) {
-            ("", 0) => "it is loading a full copy, if `catena standby follow` runs",
-            ("", _) => "check that `catena standby follow` runs, and the primary's backup",
+            ("", 0) => "it is loading a full copy, if its follower runs",
+            ("", _) => "check that its follower runs, and the primary's backup",
             (why, _) => why,
         };
         Alarm {

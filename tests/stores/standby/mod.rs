@@ -3,6 +3,9 @@
 mod access;
 mod faults;
 
+use std::time::{Duration, Instant};
+
+use catena_client::WatchRange;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
@@ -64,6 +67,14 @@ fn a_planned_switch_loses_nothing_and_keeps_versions_ttls_and_collections() {
     }
     assert_eq!(standby.http_get(1, "/readyz").status, 200);
     assert!(standby.gauge(1, "catena_standby_lag_seconds") < 60.0);
+    // A watch that is refused at once would be reopened in a busy loop.
+    let ((runtime, client), began) = (standby.patient_client(), Instant::now());
+    assert!(
+        runtime
+            .block_on(client.watch(WatchRange::key("log")))
+            .is_err()
+    );
+    assert!(began.elapsed() >= Duration::from_millis(250));
     assert_refused(standby, "standby promote --planned", "hand-over");
     assert_refused(standby, "standby resume", "is a standby");
     assert_refused(standby, "chain merge 1 2", "merges no shards");

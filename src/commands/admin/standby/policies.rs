@@ -298,3 +298,26 @@ impl Job<'_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_names_of_items_never_change() {
+        let user = || "app".parse().expect("a name");
+        let items = [
+            Item::Quota(QuotaChange::remove_user(user())),
+            Item::Password(AccountChange::SetPassword(user(), None)),
+            Item::Access(AccessChange::RemoveUser(user())),
+            Item::Pattern("a".into()),
+            Item::PausedScaling,
+        ];
+        let expected = concat!(
+            r#"[{"quota":{"User":{"user":"app","requests_per_s":0,"bytes_per_s":0}}},"#,
+            r#"{"password":{"SetPassword":["app",null]}},{"access":{"RemoveUser":"app"}},"#,
+            r#"{"pattern":[97]},"paused_scaling"]"#
+        );
+        assert_eq!(serde_json::to_string(&items).expect("JSON"), expected);
+    }
+}

@@ -96,7 +96,7 @@ pub(super) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
     let standby = &Standby::connect(what, global).await?;
     let held = mode::of(what, &cluster::poll(global).await?)?;
     let Some(primary) = held.primary else {
-        let help = "pass the standby's --endpoints; `catena standby follow` creates one";
+        let help = "pass the standby's --endpoints; `catena standby follow STORE` creates one";
         return Err(refused(what, "this cluster is not a standby", help));
     };
     let followed = standby
@@ -269,7 +269,7 @@ fn loading(what: &str) -> Failure {
     refused(
         what,
         why,
-        "keep `catena standby follow` running until `catena status` shows a cut",
+        "keep `catena standby follow STORE` running until `catena status` shows a cut",
     )
 }
 
@@ -389,7 +389,7 @@ async fn drain(
                     return Ok(Some(refused(
                         what,
                         why,
-                        "let `catena standby follow` load it",
+                        "let `catena standby follow STORE` load it",
                     )));
                 }
                 Ok(_) => {}
