@@ -366,7 +366,17 @@ impl Merge {
 }
 
 /// Copies an effect out of its segment.
-pub(super) fn change(seq: Seq, effect: Effect) -> Change {
+fn change(seq: Seq, effect: Effect) -> Change {
+    let shared = shared_change(seq, effect);
+    Change {
+        key: Bytes::copy_from_slice(&shared.key),
+        value: Bytes::copy_from_slice(&shared.value),
+        ..shared
+    }
+}
+
+/// Like [`change`], but keeps the memory of the effect's segment instead of copying from it.
+pub(super) fn shared_change(seq: Seq, effect: Effect) -> Change {
     let (version, value, base) = match effect.value {
         NewValue::Gone => (None, Bytes::new(), None),
         NewValue::Whole(value) => (Some(seq), value, None),
@@ -374,10 +384,10 @@ pub(super) fn change(seq: Seq, effect: Effect) -> Change {
         NewValue::Restored { value, version } => (Some(version), value, None),
     };
     Change {
-        key: Bytes::copy_from_slice(&effect.key),
+        key: effect.key,
         seq: seq.get(),
         version: version.map(Seq::get),
-        value: Bytes::copy_from_slice(&value),
+        value,
         base,
         expires: effect.expires.map(LogTime::get),
     }

@@ -198,7 +198,7 @@ impl Bookmark {
             let branch = branches.get(&prepare.attempt).into_iter();
             let effects = branch.flat_map(|branch| &prepare.effects[*branch as usize]);
             let own = effects.filter(|effect| keys.contains(&effect.key));
-            changes.extend(own.map(|effect| merge::change(seq, effect.clone())));
+            changes.extend(own.map(|effect| merge::shared_change(seq, effect.clone())));
         }
         self.cut_with(changes)
     }

@@ -4,6 +4,11 @@
 //! A restore starts from full copies, and moves the ends of the logs back until they agree. A step
 //! starts from ends that agree, and moves them forward. It never reads a copy, so a gap stops it.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: a thread for the replay"
+)]
+
 mod bookmark;
 mod replay;
 mod survey;
@@ -61,7 +66,7 @@ pub struct LogFollower {
     /// The newest config object.
     metadata: Option<(ConfigName, Metadata)>,
     /// The segments that the last step has downloaded and not finished.
-    segments: BTreeMap<(ShardId, SegmentName), LogSegment>,
+    segments: Segments,
 }
 
 impl std::fmt::Debug for LogFollower {
@@ -69,6 +74,8 @@ impl std::fmt::Debug for LogFollower {
         f.debug_tuple("LogFollower").field(&self.store).finish()
     }
 }
+
+type Segments = BTreeMap<(ShardId, SegmentName), LogSegment>;
 
 /// The segments of each shard that a step replays, each with true if it is from before the clock was
 /// set back.
@@ -122,8 +129,27 @@ impl LogFollower {
             unreadable.insert(segment);
             problem = Some(Obstacle::Late(why.to_string()));
         };
-        let replay = self.replay(&backup, &survey, &selection, &step.metadata, target_ms);
-        let mut cut = replay.run(from)?;
+        // The replay may take a second, in which the caller applies the previous cut.
+        let inputs = (
+            std::mem::take(&mut self.segments),
+            backup.clone(),
+            step.metadata.clone(),
+            from.clone(),
+        );
+        let replayed = tokio::task::spawn_blocking(move || {
+            let (segments, backup, metadata, from) = inputs;
+            let cut = replay(
+                &segments, &backup, &survey, &selection, &metadata, target_ms,
+            )
+            .run(&from);
+            (segments, survey, cut)
+        });
+        let replayed = replayed
+            .await
+            .map_err(|why| BackupError::Local(why.to_string()));
+        let (segments, survey, cut) = replayed?;
+        self.segments = segments;
+        let mut cut = cut?;
         let reached = &mut cut.bookmark;
         // The target may be from an earlier step, whose objects have disappeared since.
         let known_ms = if is_whole { survey.horizon_ms } else { 0 };
@@ -247,47 +273,46 @@ impl LogFollower {
         }
         Ok(None)
     }
+}
 
-    fn replay<'a>(
-        &'a self,
-        backup: &'a Backup,
-        survey: &'a Survey,
-        selection: &Selection,
-        metadata: &'a Metadata,
-        target_ms: u64,
-    ) -> Replay<'a> {
-        let mut logs = BTreeMap::new();
-        for (shard, selected) in selection {
-            let segment = |(name, is_set_back): &(SegmentName, bool)| {
-                (&self.segments[&(*shard, *name)], *is_set_back)
-            };
-            let log = Log {
-                segments: selected.iter().map(segment).collect(),
-                catalog: &survey.lanes[shard].catalog,
-            };
-            logs.insert(*shard, log);
-        }
-        let config = &*metadata.config;
-        let entries = backup.entries();
-        let mut starts =
-            BTreeMap::from_iter(entries.map(|entry| (ShardId::new(entry.shard), &entry.start[..])));
-        starts.extend(
-            config
-                .chains
-                .iter()
-                .map(|(id, chain)| (*id, &chain.range.start[..])),
-        );
-        starts.extend(
-            config
-                .retired
-                .iter()
-                .map(|(id, shard)| (*id, &shard.start[..])),
-        );
-        Replay {
-            logs,
-            config,
-            starts,
-            target_ms,
-        }
+fn replay<'a>(
+    segments: &'a Segments,
+    backup: &'a Backup,
+    survey: &'a Survey,
+    selection: &Selection,
+    metadata: &'a Metadata,
+    target_ms: u64,
+) -> Replay<'a> {
+    let mut logs = BTreeMap::new();
+    for (shard, selected) in selection {
+        let segment =
+            |(name, is_set_back): &(SegmentName, bool)| (&segments[&(*shard, *name)], *is_set_back);
+        let log = Log {
+            segments: selected.iter().map(segment).collect(),
+            catalog: &survey.lanes[shard].catalog,
+        };
+        logs.insert(*shard, log);
+    }
+    let config = &*metadata.config;
+    let entries = backup.entries();
+    let mut starts =
+        BTreeMap::from_iter(entries.map(|entry| (ShardId::new(entry.shard), &entry.start[..])));
+    starts.extend(
+        config
+            .chains
+            .iter()
+            .map(|(id, chain)| (*id, &chain.range.start[..])),
+    );
+    starts.extend(
+        config
+            .retired
+            .iter()
+            .map(|(id, shard)| (*id, &shard.start[..])),
+    );
+    Replay {
+        logs,
+        config,
+        starts,
+        target_ms,
     }
 }

@@ -165,7 +165,7 @@ impl Replay<'_> {
         };
         let keys = cursor.keys();
         let own = record.effects().filter(|effect| keys.contains(&effect.key));
-        let changes = own.map(|effect| merge::change(record.seq, effect));
+        let changes = own.map(|effect| merge::shared_change(record.seq, effect));
         state.changes.extend(changes);
         if let Some(payload) = record.transaction() {
             match payload.closes {
