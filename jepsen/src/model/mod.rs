@@ -8,7 +8,7 @@
 //!
 //! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one, `merge` of
 //! a merge, `floor` of the floor, `transaction` of transactions across shards, `turn` of turns on a
-//! contended key, and `stamp` of the stamps of a missing key.
+//! contended key, `stamp` of the stamps of a missing key, and `standby` of a standby's followers.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -59,6 +59,7 @@ mod replication;
 mod rules;
 pub mod split;
 pub mod stamp;
+pub mod standby;
 mod state;
 mod step;
 pub mod transaction;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use catena_chainnode::sim;
 use catena_jepsen::model::{
     Bounds, Limits, Mutation, Rules, Scenario, check, floor, format_steps, merge, recovery,
-    scenario, script, split, stamp, transaction, turn,
+    scenario, script, split, stamp, standby, transaction, turn,
 };
 use catena_proto::rng::Rng;
 use stateright::Model;
@@ -333,6 +333,16 @@ fn the_rule_of_stamps_holds_and_every_mutation_is_caught() {
     assert!(report.complete && report.broken.is_none(), "{report}");
     for &mutation in stamp::Mutation::ALL {
         let report = stamp::check(Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{}: {report}", mutation.name());
+    }
+}
+
+#[test]
+fn the_rule_of_followers_holds_and_every_mutation_is_caught() {
+    let report = standby::check(None, Limits::default());
+    assert!(report.complete && report.broken.is_none(), "{report}");
+    for &mutation in standby::Mutation::ALL {
+        let report = standby::check(Some(mutation), Limits::default());
         assert!(report.broken.is_some(), "{}: {report}", mutation.name());
     }
 }

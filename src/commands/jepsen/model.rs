@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use catena_jepsen::model::{
-    Limits, Report, floor, merge, recovery, split, stamp, transaction, turn, {self},
+    Limits, Report, floor, merge, recovery, split, stamp, standby, transaction, turn, {self},
 };
 
 use crate::cli::exit::Failure;
@@ -44,7 +44,7 @@ fn scenario_names() -> Vec<&'static str> {
         .chain(of_floor)
         .chain(of_transaction)
         .chain(of_turn)
-        .chain([stamp::SCENARIO])
+        .chain([stamp::SCENARIO, standby::SCENARIO])
         .collect()
 }
 
@@ -71,6 +71,9 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_stamp = stamp::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
+    let of_standby = standby::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
     let of_turn = turn::Mutation::ALL.iter().map(|m| (m.name(), m.scenario()));
     of_chain
         .chain(of_split)
@@ -80,6 +83,7 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
         .chain(of_transaction)
         .chain(of_turn)
         .chain(of_stamp)
+        .chain(of_standby)
         .collect()
 }
 
@@ -157,6 +161,10 @@ fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result
     }
     if scenario == stamp::SCENARIO {
         let report = stamp::check(mutation.and_then(stamp::Mutation::named), limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    if scenario == standby::SCENARIO {
+        let report = standby::check(mutation.and_then(standby::Mutation::named), limits);
         return print(scenario, mutation, &report, started, output);
     }
     let Some(found) = model::Scenario::named(scenario) else {
