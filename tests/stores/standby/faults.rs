@@ -144,3 +144,29 @@ fn a_gap_is_reported_and_then_bridged_by_a_full_copy() {
     ok(&pair.standby, "standby promote");
     assert_eq!(contents(&pair.standby), contents(&pair.primary));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_standby_evicts_nothing_follows_without_masters_and_reloads_after_its_own_recovery() {
+    let mut pair = Pair::start("--nodes 1", "--nodes 1");
+    ok(&pair.standby, "quota set cache/ --bytes 1MiB --evict lru");
+    fill(&pair.primary, "cache/", 3000, &"x".repeat(1000));
+    let follower = pair.follow("follower", &[]);
+    wait_current(&pair.standby);
+
+    pair.standby.kill_master(1);
+    ok(&pair.primary, "put unseen 1");
+    wait_current(&pair.standby);
+    super::assert_refused(&pair.standby, "standby promote", "no leader");
+    pair.standby.restart_master(1);
+    wait_until("the masters accept the recovery", || {
+        admin(&pair.standby, "chain recover 1 1 --yes").status == 0
+    });
+    wait_until("the standby is loaded again", || {
+        follower.log().matches("loaded ").count() == 2
+    });
+    wait_current(&pair.standby);
+    ok(&pair.standby, "quota remove cache/");
+    ok(&pair.standby, "standby promote");
+    assert_eq!(contents(&pair.standby), contents(&pair.primary));
+}
