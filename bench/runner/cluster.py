@@ -55,6 +55,11 @@ class Cluster(Scope):
         lines = command.out.read_text().splitlines()
         return {"masters": [], "nodes": [], "chains": []} | json.loads(lines[-1] if lines else "{}")
 
+    def commit_seq(self) -> int:
+        """Returns the sum of the chains' commit points, which each write raises by one."""
+        chains = self.status()["chains"]
+        return sum(max(int(it["commit_seq"]) for it in chain["members"]) for chain in chains)
+
     def is_healthy(self) -> bool:
         return {chain["state"] for chain in self.status()["chains"]} == {"healthy"}
 

@@ -108,6 +108,7 @@ def follow(args: Namespace, store: Path) -> Rows:
         # After SIGKILL, the next follower would wait 5 s before it takes over.
         follower.terminate()
         follower.output(TIMEOUT_S)
+        position = primary.commit_seq()
         missed_per_s = primary.bench(**puts, seconds=args.seconds)["ops_per_s"]
         ended = time.time()
         wait_for_backup(primary, store)
@@ -115,8 +116,8 @@ def follow(args: Namespace, store: Path) -> Rows:
         follower = standby.start("standby", "follow", store)
         wait_for_cut(standby, follower, ended)
         seconds = time.monotonic() - started
-        # The follower also applies the puts of the warm-up, which are not counted.
-        missed = round(missed_per_s * args.seconds)
+        # Each put has a position, also in the warm-up.
+        missed = primary.commit_seq() - position
         yield {
             "missed_puts": missed,
             "catch_up_s": round(seconds, 2),
