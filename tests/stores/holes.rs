@@ -212,8 +212,8 @@ fn the_requests_of_an_idle_node_do_not_depend_on_its_shards_or_ttls() {
         rounds,
         "{requests:?}"
     );
-    // Two for the checkpoint, and four for an audit in every other round.
-    assert!(requests.len() <= 4 * rounds + 6, "{requests:?}");
+    // Two for the checkpoint, one for the fence, and four for an audit in every other round.
+    assert!(requests.len() <= 5 * rounds + 7, "{requests:?}");
     let exported = backup(None, &store, "restore", &["--to-file", "-"])
         .ended(0)
         .lines();
