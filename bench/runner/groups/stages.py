@@ -1,6 +1,6 @@
 """The CPU time of each serial stage of a node for a put of a new key, while compaction runs.
 
-One node takes puts of random keys as fast as it can. The first round fills it, and is not reported.
+One node takes puts of random keys out of 100 million. The first of two rounds only fills it.
 The busiest thread is the node's ceiling on any number of cores.
 
 examples:
@@ -41,7 +41,7 @@ def thread_seconds(cluster: Cluster) -> dict[str, float]:
 
 def run(args: Namespace) -> Rows:
     for name in args.loads:
-        puts = LOADS[name] | dict(workload="put", clients=1024, keys=10**12, seconds=args.seconds)
+        puts = LOADS[name] | dict(workload="put", clients=1024, keys=10**8, seconds=args.seconds)
         with dev(args.binary, nodes=1, masters=0) as cluster:
             note(f"{name}: filling the node")
             cluster.bench(**puts, seed=1)
