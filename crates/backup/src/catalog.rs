@@ -160,6 +160,14 @@ impl Catalog {
         times.fold(era.complete_ms((recovered, position), 0), u64::max)
     }
 
+    /// Returns the spans in which a shard has been idle since `position`.
+    pub(crate) fn idle_spans(&self, recovered: Epoch, position: Seq) -> impl Iterator<Item = Idle> {
+        let entries = self.checkpoints.iter();
+        let entries = entries.filter(move |entry| entry.recovered == recovered.get());
+        let entries = entries.filter(move |entry| entry.position <= position.get());
+        entries.filter_map(move |entry| entry.idle.filter(|idle| idle.last > position.get()))
+    }
+
     /// Returns the log time at the Unix time `to_ms`, or else the latest, of a shard that has been
     /// idle since `position`. Returns zero if no checkpoint has it.
     pub(crate) fn idle_log_time(
@@ -168,11 +176,7 @@ impl Catalog {
         position: Seq,
         to_ms: Option<u64>,
     ) -> LogTime {
-        let entries = self.checkpoints.iter();
-        let entries = entries.filter(|entry| entry.recovered == recovered.get());
-        let entries = entries.filter(|entry| entry.position <= position.get());
-        let spans =
-            entries.filter_map(|entry| entry.idle.filter(|idle| idle.last > position.get()));
+        let spans = self.idle_spans(recovered, position);
         let at = |idle: Idle| log_time_before(LogTime::new(idle.log_time), idle.wall_ms, to_ms);
         spans.map(at).max().unwrap_or(LogTime::ZERO)
     }
@@ -278,6 +282,12 @@ impl Catalog {
 pub(crate) fn log_time_before(later: LogTime, later_ms: u64, to_ms: Option<u64>) -> LogTime {
     let passed_ms = to_ms.map_or(0, |to_ms| later_ms.saturating_sub(to_ms));
     LogTime::new(later.get().saturating_sub(passed_ms))
+}
+
+/// Returns the highest log time that is possible at the Unix time `to_ms`, given that it was
+/// `log_time` at `at_ms`. It never falls, and never runs faster than the wall clock.
+pub(crate) const fn log_time_bound(log_time: LogTime, at_ms: u64, to_ms: u64) -> LogTime {
+    log_time.plus_ms(to_ms.saturating_sub(at_ms))
 }
 
 pub(crate) const fn position_of(entry: &ShardCheckpoint) -> Position {

@@ -16,7 +16,7 @@ use super::fetch::{CopyCheck, LogSegment};
 use super::ledger::{InvalidTransaction, Ledger, Merge};
 use super::timestamps::{Date, Timestamps, writes_nothing};
 use super::{Backup, unless_unavailable};
-use crate::catalog::{Catalog, History, LogRun, Owners, log_time_before};
+use crate::catalog::{Catalog, History, LogRun, Owners, log_time_before, log_time_bound};
 use crate::names::{CopyName, PartName, Position, Seal, SegmentName, ShardObject};
 use crate::store::BackupError;
 use crate::timeline::{Era, is_clearly_before};
@@ -40,6 +40,9 @@ pub struct ShardPlan {
     pub(super) parts: Arc<[PartName]>,
     /// The log time at the restored time, if the log has any record after the copy's floor.
     pub(super) log_time: LogTime,
+    /// An upper bound of the true log time then, if a dated record gives one. A shard that is idle
+    /// may log nothing, so `log_time` can be far too low.
+    pub(super) log_time_max: Option<LogTime>,
     /// The effects of the decided transactions that are unresolved at `position`, each with the
     /// position of its prepare.
     pub(super) decided: Arc<[(Seq, Effect)]>,
@@ -201,6 +204,11 @@ impl Scan {
                     (known_ms, true, true);
                 break;
             }
+            if let Some((at_ms, to_ms)) = timestamp.zip(to_ms) {
+                let bound = log_time_bound(record.header.at, at_ms, to_ms);
+                let earlier = plan.log_time_max.filter(|_| passed.is_some());
+                plan.log_time_max = Some(earlier.map_or(bound, |earlier| earlier.min(bound)));
+            }
             match passed.filter(|_| record.seq > plan.copy.ceiling) {
                 None => self.undated = None,
                 Some(to) if timestamp.is_none() && known_ms < to && writes_nothing(&record) => {
@@ -321,6 +329,7 @@ impl Backup {
                     copy,
                     parts: manifest.parts.as_slice().into(),
                     log_time: LogTime::ZERO,
+                    log_time_max: None,
                     decided: Arc::default(),
                     open: Arc::default(),
                     split: None,
@@ -397,6 +406,7 @@ impl Backup {
                 position: earlier.plan.position,
                 complete_ms: earlier.plan.complete_ms,
                 log_time: earlier.plan.log_time,
+                log_time_max: earlier.plan.log_time_max,
                 ..scan.plan
             };
             return Ok(Scan {
@@ -470,6 +480,14 @@ impl Backup {
             plan.log_time = plan
                 .log_time
                 .max(catalog.idle_log_time(recovered, position, to_ms));
+            let bounds = catalog.idle_spans(recovered, position).filter_map(|idle| {
+                Some(log_time_bound(
+                    LogTime::new(idle.log_time),
+                    idle.wall_ms,
+                    to_ms?,
+                ))
+            });
+            plan.log_time_max = bounds.chain(plan.log_time_max).min();
             if is_short || position < plan.copy.ceiling {
                 problems = self.explain_end(catalog, run, scan, to_ms).await?;
             }

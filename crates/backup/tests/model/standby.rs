@@ -219,21 +219,41 @@ async fn a_gap_may_close_and_a_recovery_needs_a_full_copy() {
 
 #[tokio::test]
 async fn ttls_run_down_with_the_primarys_log_time_and_not_during_its_outages() {
-    let rig = Rig::new(1);
-    rig.write(30);
-    let node = rig.start(1);
-    settle(&node).await;
-    let mut standby = Standby::load(&rig).await;
-    for (ms, log_ms, writes) in [(20, 20, 0), (500, 0, 3), (30, 30, 3)] {
-        rig.world.lock().tick(ms, log_ms);
-        rig.write(writes);
-        while node.ship_logs().await {}
-        standby.follow(&rig).await;
+    // Each step has the passed wall time, the passed log time, and the writes after that.
+    for (is_logged, steps) in [
+        (true, [(20, 20, 0), (500, 0, 3), (30, 30, 3)]),
+        (true, [(500, 0, 3), (20, 20, 0), (30, 30, 3)]),
+        (false, [(500, 0, 3), (20, 20, 0), (30, 30, 3)]),
+    ] {
+        let rig = Rig::new(1);
+        rig.world.lock().tick(5_000, 5_000);
+        rig.write(30);
+        let node = rig.start(1);
+        settle(&node).await;
+        // Without a record after the copy, the log time of the load is unknown.
+        if is_logged {
+            rig.write(3);
+            while node.ship_logs().await {}
+        }
+        let mut standby = Standby::load(&rig).await;
+        for (ms, log_ms, writes) in steps {
+            rig.world.lock().tick(ms, log_ms);
+            rig.write(writes);
+            while node.ship_logs().await {}
+            standby.follow(&rig).await;
+        }
+        let elapsed = Duration::from_millis(standby.bookmark.elapsed_ms);
+        let (now, rows) = (rig.now_ms(), standby.promote());
+        let wanted = rig.world.lock().rows_at(now);
+        let left = |row: &RestoredRow| Some(row.ttl?.saturating_sub(elapsed));
+        let left = Vec::from_iter(rows.iter().map(left));
+        assert!(left.iter().any(Option::is_some));
+        for (left, wanted) in left.iter().zip(&wanted) {
+            let longest = wanted.ttl.map(|ttl| ttl + Duration::from_millis(10));
+            assert!(
+                (wanted.ttl..=longest).contains(left),
+                "{left:?} for {wanted:?} in {steps:?}"
+            );
+        }
     }
-    let elapsed = Duration::from_millis(standby.bookmark.elapsed_ms);
-    let (now, rows) = (rig.now_ms(), standby.promote());
-    let wanted = rig.world.lock().rows_at(now);
-    let left = Vec::from_iter(rows.iter().map(|row| Some(row.ttl? - elapsed)));
-    assert_eq!(left, Vec::from_iter(wanted.iter().map(|row| row.ttl)));
-    assert!(left.iter().any(Option::is_some));
 }

@@ -62,9 +62,10 @@ pub(super) struct Cursor {
     /// The latest log time that is known to have passed.
     #[prost(uint64, tag = "6")]
     pub(super) log_time: u64,
-    /// A lower bound of [`Bookmark::elapsed_ms`] at that log time; `None` until it has changed.
-    #[prost(uint64, optional, tag = "7")]
-    pub(super) elapsed_ms: Option<u64>,
+    /// A lower bound of [`Bookmark::elapsed_ms`] at that log time, if one is known. It is negative
+    /// if that time may be from before the load.
+    #[prost(int64, optional, tag = "7")]
+    pub(super) elapsed_ms: Option<i64>,
 }
 
 impl Cursor {
@@ -132,7 +133,9 @@ impl Bookmark {
                     .map(|(seq, record)| (seq.get(), record.encode().into()))
                     .collect(),
                 log_time: shard.log_time.get(),
-                elapsed_ms: None,
+                elapsed_ms: shard.log_time_max.and_then(|at_load| {
+                    0_i64.checked_sub_unsigned(at_load.get().saturating_sub(shard.log_time.get()))
+                }),
             };
             cursor.drop_foreign_records();
             // Halves that end at their split record are restored as one.

@@ -46,6 +46,8 @@ struct State {
     changes: Vec<Change>,
     /// For each shard whose log time has advanced, the milliseconds by which it has.
     passed_ms: BTreeMap<u64, u64>,
+    /// The [`Bookmark::elapsed_ms`] before the replay.
+    elapsed_ms: i64,
 }
 
 /// The reason why a shard's replay has stopped.
@@ -64,6 +66,7 @@ impl Replay<'_> {
             cursors: from.cursors.clone(),
             changes: Vec::new(),
             passed_ms: BTreeMap::new(),
+            elapsed_ms: from.elapsed_ms.cast_signed(),
         };
         let mut at_ms = self.target_ms;
         let mut pending = Vec::from_iter(state.cursors.keys().copied());
@@ -86,7 +89,7 @@ impl Replay<'_> {
             }
             pending = waiting;
         }
-        let elapsed_ms = self.elapsed_ms(&mut state, from);
+        let elapsed_ms = self.elapsed_ms(&mut state);
         let bookmark = Bookmark {
             cursors: state.cursors,
             // After a clock was set back, the new time replaces the old one.
@@ -222,7 +225,7 @@ impl Replay<'_> {
     ///
     /// Each shard's log time gives a lower bound, and the highest one counts. The wall clock would
     /// also count the primary's outages and its own jumps, and so let keys expire early.
-    fn elapsed_ms(&self, state: &mut State, from: &Bookmark) -> u64 {
+    fn elapsed_ms(&self, state: &mut State) -> u64 {
         for (shard, log) in &self.logs {
             if let Some(cursor) = state.cursors.get(&shard.get()) {
                 let (recovered, position) = (cursor.recovered(), cursor.position());
@@ -232,21 +235,17 @@ impl Replay<'_> {
                 state.pass(shard.get(), position, idle);
             }
         }
-        // A shard's first known log time may be from long before the load.
-        let first_ms_max = self.target_ms.saturating_sub(from.target_ms);
-        let mut elapsed_ms = from.elapsed_ms;
+        let mut elapsed_ms = state.elapsed_ms;
         for (shard, passed_ms) in &state.passed_ms {
-            let Some(cursor) = state.cursors.get_mut(shard) else {
-                continue;
-            };
-            let own_ms = match cursor.elapsed_ms {
-                Some(earlier_ms) => from.elapsed_ms.max(earlier_ms.saturating_add(*passed_ms)),
-                None => from.elapsed_ms + first_ms_max.min(*passed_ms),
-            };
-            cursor.elapsed_ms = Some(own_ms);
-            elapsed_ms = elapsed_ms.max(own_ms);
+            let cursor = state.cursors.get_mut(shard);
+            if let Some(own_ms) = cursor.and_then(|cursor| cursor.elapsed_ms.as_mut()) {
+                *own_ms = state
+                    .elapsed_ms
+                    .max(own_ms.saturating_add_unsigned(*passed_ms));
+                elapsed_ms = elapsed_ms.max(*own_ms);
+            }
         }
-        elapsed_ms
+        elapsed_ms.cast_unsigned()
     }
 }
 
@@ -261,9 +260,15 @@ impl State {
             return;
         };
         cursor.position = position.get();
-        if log_time.get() > cursor.log_time {
-            *self.passed_ms.entry(shard).or_default() += log_time.get() - cursor.log_time;
-            cursor.log_time = log_time.get();
+        if log_time.get() <= cursor.log_time {
+            return;
+        }
+        let passed_ms = log_time.get() - std::mem::replace(&mut cursor.log_time, log_time.get());
+        if cursor.elapsed_ms.is_some() {
+            *self.passed_ms.entry(shard).or_default() += passed_ms;
+        } else {
+            // Any part of the time may have passed before the load.
+            cursor.elapsed_ms = Some(self.elapsed_ms);
         }
     }
 }
