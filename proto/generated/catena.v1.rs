@@ -362,6 +362,12 @@ pub struct StandbyConfig {
     /// The time of the newest fence in the backup store that an admin has lifted.
     #[prost(uint64, tag = "7")]
     pub lifted_fence_ms: u64,
+    /// In a standby, the number that a follower's requests to the masters must have.
+    #[prost(uint64, tag = "8")]
+    pub follower: u64,
+    /// The log position at which the cluster was promoted. Earlier ones are its primary's.
+    #[prost(uint64, tag = "9")]
+    pub promoted_seq: u64,
 }
 impl ::prost::Name for StandbyConfig {
     const NAME: &'static str = "StandbyConfig";

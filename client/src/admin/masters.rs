@@ -71,6 +71,14 @@ impl Masters {
         }
     }
 
+    /// Returns a client whose changes the masters accept only from the standby's follower `number`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_follower(self, number: u64) -> Self {
+        let connector = self.connector.for_follower(number);
+        Self { connector, ..self }
+    }
+
     /// Changes the members of a chain. With `dry_run`, only returns the effects.
     ///
     /// # Errors

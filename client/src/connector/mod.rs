@@ -53,8 +53,8 @@ pub struct Connector {
     transport: Option<Arc<dyn Transport>>,
     /// The value of [`CLIENT_HEADER`].
     client: Option<HeaderValue>,
-    /// True if calls have [`FOLLOWER_HEADER`].
-    is_follower: bool,
+    /// The value of [`FOLLOWER_HEADER`].
+    follower: Option<u64>,
 }
 
 /// The settings of a connector with TLS. A token exists only here, so it cannot be sent without.
@@ -116,9 +116,9 @@ impl Connector {
     /// Returns a connector whose clients reach the rows of a standby, if they are admins.
     #[doc(hidden)]
     #[must_use]
-    pub fn for_follower(self) -> Self {
+    pub fn for_follower(self, number: u64) -> Self {
         Self {
-            is_follower: true,
+            follower: Some(number),
             ..self
         }
     }
@@ -137,8 +137,8 @@ impl Connector {
         if let Some(client) = &self.client {
             headers.insert(CLIENT_HEADER, client.clone());
         }
-        if self.is_follower {
-            headers.insert(FOLLOWER_HEADER, HeaderValue::from_static("1"));
+        if let Some(number) = self.follower {
+            headers.insert(FOLLOWER_HEADER, number.into());
         }
         if let Some(transport) = &self.transport {
             transport.authenticate(headers);

@@ -39,8 +39,8 @@ struct Call {
     client: OnceLock<u64>,
     /// Set if a plaintext request says that it comes from a node, which it cannot prove.
     claims_node: OnceLock<()>,
-    /// Set if the request has [`FOLLOWER_HEADER`], which proves nothing.
-    claims_follower: OnceLock<()>,
+    /// The number in [`FOLLOWER_HEADER`], which proves nothing.
+    follower: OnceLock<u64>,
 }
 
 /// A snapshot of a caller's rights, for checking many actions with one lookup.
@@ -68,16 +68,16 @@ impl Security {
             self.metrics().plaintext_requests.inc();
         }
         caller.check_route(principal)?;
-        let client = headers.get(CLIENT_HEADER);
-        if let Some(number) = client.and_then(|text| text.to_str().ok()?.parse().ok()) {
+        let number_in = |name| headers.get(name)?.to_str().ok()?.parse().ok();
+        if let Some(number) = number_in(CLIENT_HEADER) {
             caller.0.client.get_or_init(|| number);
         }
         let has = |name| headers.contains_key(name);
         if !is_tls && (has(FORWARDED_HEADER) || has(LISTENER_HEADER)) {
             caller.0.claims_node.get_or_init(|| ());
         }
-        if has(FOLLOWER_HEADER) {
-            caller.0.claims_follower.get_or_init(|| ());
+        if let Some(number) = number_in(FOLLOWER_HEADER) {
+            caller.0.follower.get_or_init(|| number);
         }
         Ok(caller)
     }
@@ -101,7 +101,7 @@ impl Security {
             streamed: OnceLock::new(),
             client: OnceLock::new(),
             claims_node: OnceLock::new(),
-            claims_follower: OnceLock::new(),
+            follower: OnceLock::new(),
         }));
         (caller, principal)
     }
@@ -169,7 +169,7 @@ impl Default for Caller {
             streamed: OnceLock::new(),
             client: OnceLock::new(),
             claims_node: OnceLock::new(),
-            claims_follower: OnceLock::new(),
+            follower: OnceLock::new(),
         }))
     }
 }
@@ -224,16 +224,16 @@ impl Caller {
             || self.0.claims_node.get().is_some()
     }
 
-    /// Returns true if the caller asks for the rows of a standby. Only an admin may get them.
+    /// Returns the caller's number, if it says that it is a standby's follower. Only an admin may be.
     #[must_use]
-    pub fn claims_follower(&self) -> bool {
-        self.0.claims_follower.get().is_some()
+    pub fn follower(&self) -> Option<u64> {
+        self.0.follower.get().copied()
     }
 
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.
     pub fn forward(&self, metadata: &mut MetadataMap) {
-        if self.claims_follower() {
-            metadata.insert(FOLLOWER_HEADER, 1.into());
+        if let Some(number) = self.follower() {
+            metadata.insert(FOLLOWER_HEADER, number.into());
         }
         if let Some(Ok(value)) = self
             .data_identity()

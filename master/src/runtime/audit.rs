@@ -18,23 +18,34 @@ pub(crate) const OPERATOR_CAUSE: &str = "requested by an operator";
 
 /// The caller of an admin request: an authenticated identity, or anonymous.
 #[derive(Clone, Debug)]
-pub(crate) struct Operator(Option<Identity>);
+pub(crate) struct Operator {
+    identity: Option<Identity>,
+    /// The number of a standby's follower.
+    follower: Option<u64>,
+}
 
 impl Operator {
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
-        Self(Caller::of(request).identity().cloned())
+        let caller = Caller::of(request);
+        Self {
+            identity: caller.identity().cloned(),
+            follower: caller.follower(),
+        }
     }
 
     /// Returns the caller that a node has authenticated.
     pub(crate) const fn relayed(identity: Option<Identity>) -> Self {
-        Self(identity)
+        Self {
+            identity,
+            follower: None,
+        }
     }
 
     /// Replicates and applies a command on this operator's behalf.
     pub(crate) async fn propose(
         &self,
         context: &MasterContext,
-        command: Command,
+        mut command: Command,
     ) -> Result<(), Status> {
         let action = match &command.change {
             // `Debug` would show whole token digests.
@@ -43,7 +54,14 @@ impl Operator {
             Change::Note { subject, what } => format!("{what} {subject}"),
             change => format!("{change:?}"),
         };
-        let command = match &self.0 {
+        if let Some(follower) = self.follower {
+            // Also checked here, because masters below level 7 cannot read the command.
+            let checked = context.state().check_follower(follower);
+            checked.map_err(|error| change_refused(error.to_string()))?;
+            let change = Box::new(command.change);
+            command.change = Change::OfFollower { follower, change };
+        }
+        let command = match &self.identity {
             Some(actor) => context.state().attributed(command, actor),
             None => command,
         };
@@ -65,7 +83,7 @@ impl Operator {
         action: &str,
         subject: String,
     ) -> Result<(), Status> {
-        if self.0.is_none() || !context.state().supports_access() {
+        if self.identity.is_none() || !context.state().supports_access() {
             self.log(&format!("{action} {subject}"));
             return Ok(());
         }
@@ -80,7 +98,7 @@ impl Operator {
     }
 
     fn log(&self, action: &str) {
-        let actor = self.0.as_ref().map(Identity::to_string);
+        let actor = self.identity.as_ref().map(Identity::to_string);
         let actor = actor.as_deref().unwrap_or("anonymous");
         tracing::info!(actor, action = truncate(action), "admin action");
     }

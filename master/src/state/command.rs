@@ -460,6 +460,13 @@ pub enum Change {
     SetStandby(StandbyConfig),
     /// Like [`Change::AdoptFloors`], for the cluster's mode and level 7.
     AdoptStandby(StandbyConfig),
+    /// Applies a change of a standby's follower, unless that has been replaced (V6).
+    OfFollower {
+        /// The number of the follower.
+        follower: u64,
+        /// The change to apply.
+        change: Box<Change>,
+    },
 }
 
 /// One reconfiguration of a chain (M1).

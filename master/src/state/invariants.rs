@@ -278,7 +278,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::EndStopPermit { .. }
         | Change::PenalizeNode { .. }
         | Change::StopWaiting => Touched::Nothing,
-        Change::Audited { change, .. } => touched(change),
+        Change::Audited { change, .. } | Change::OfFollower { change, .. } => touched(change),
         Change::CreateCluster { .. }
         | Change::CreateWithScaling(_)
         | Change::RegisterNode { .. }

@@ -327,6 +327,13 @@ impl MasterState {
             Change::AdoptQuotas(quotas) => self.adopt_quotas(command, quotas),
             Change::SetStandby(wanted) => self.set_standby(command, *wanted),
             Change::AdoptStandby(standby) => Ok(self.adopt_standby(command, *standby)),
+            Change::OfFollower { follower, change } => {
+                self.check_follower(*follower)?;
+                self.change(&Command {
+                    change: (**change).clone(),
+                    ..command.clone()
+                })
+            }
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),

@@ -195,6 +195,7 @@ impl MasterState {
                 | Change::AdoptAccess(_)
                 // The change inside is checked when it is applied.
                 | Change::Audited { .. }
+                | Change::OfFollower { .. }
         );
         // An older cluster is raised first, also after a restore. No release before 0.7 has logged
         // such a command, so old logs replay as they ran.

@@ -58,6 +58,19 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
+    /// Refuses every follower but the one that has named itself last, and that one too after the
+    /// promotion. A delayed request could otherwise bring back a user that has been removed (V6).
+    pub(crate) fn check_follower(&self, follower: u64) -> Result<(), Refused> {
+        let standby = self.config().map(|config| config.standby);
+        if standby
+            .is_some_and(|held| held.mode == ClusterMode::Standby && held.follower == follower)
+        {
+            return Ok(());
+        }
+        let why = "another process has taken the standby over";
+        Err(Refused::Invalid(why.to_owned()))
+    }
+
     /// Takes over the mode that a node holds, if it is newer than that of a restored state.
     pub(super) fn adopt_standby(&mut self, command: &Command, standby: StandbyConfig) -> Applied {
         let held = self.created_config().standby;

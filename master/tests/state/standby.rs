@@ -42,3 +42,34 @@ fn a_mode_needs_level_7_and_replaces_only_the_one_that_its_sender_has_seen() {
     ));
     script.checker.assert_every_version_catches_up();
 }
+
+#[test]
+fn only_the_newest_follower_changes_anything_and_only_until_the_promotion() {
+    let mut script = Script::new();
+    run(&mut script, "create 1; register 1; level 7");
+    let mut held = StandbyConfig::default();
+    for (mode, newest, accepted) in [
+        (ClusterMode::Standby, 1, [true, false]),
+        (ClusterMode::Standby, 2, [false, true]),
+        (ClusterMode::Open, 2, [false, false]),
+    ] {
+        let change = Change::SetStandby(StandbyConfig {
+            mode,
+            follower: newest,
+            ..held
+        });
+        script.checker.run(Controller::Operator, "a test", change);
+        let is_accepted = |follower| {
+            let (name, paused) = ("scaling".to_owned(), follower == 1);
+            let change = Box::new(Change::SwitchController { name, paused });
+            let change = Change::OfFollower { follower, change };
+            let applied = script.checker.run(Controller::Operator, "a test", change);
+            !matches!(applied, Applied::Refused(_))
+        };
+        assert_eq!([1, 2].map(is_accepted), accepted);
+        held = run(&mut script, "register 1")
+            .config()
+            .expect("a config")
+            .standby;
+    }
+}

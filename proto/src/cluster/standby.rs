@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::ConfigPosition;
 use crate::errors::{Detail, Reason, Refusal};
-use crate::ids::ClusterId;
+use crate::ids::{ClusterId, Seq};
 
 /// The prefix of the rows in which a standby's follower keeps its own state.
 pub const STANDBY_PREFIX: &str = "resp/internal/standby/";
@@ -41,6 +41,12 @@ pub struct StandbyConfig {
     pub last_write_ms: u64,
     /// The time of the newest fence that an admin has lifted.
     pub lifted_fence_ms: u64,
+    /// In a standby, the number that a follower's requests to the masters must have.
+    #[serde(default)]
+    pub follower: u64,
+    /// The log position at which the cluster was promoted. Earlier ones are its primary's.
+    #[serde(default)]
+    pub promoted_seq: Seq,
 }
 
 impl StandbyConfig {

@@ -7,7 +7,7 @@ use super::config::shard_parent;
 use super::{ParseError, bounded, counted, each, invalid, one_of};
 use crate::access::{Name, NameError};
 use crate::floor::Floors;
-use crate::ids::{ClusterId, ShardId};
+use crate::ids::{ClusterId, Seq, ShardId};
 use crate::quota::{
     PREFIX_BYTES_MAX, PREFIX_QUOTAS_MAX, Policy, PrefixQuota, PrefixUse, QuotaChange, QuotaUse,
     Quotas, USER_LIMITS_MAX, UserLimit, UserUse,
@@ -32,6 +32,8 @@ impl From<StandbyConfig> for wire::StandbyConfig {
             cut_ms: standby.cut_ms,
             last_write_ms: standby.last_write_ms,
             lifted_fence_ms: standby.lifted_fence_ms,
+            follower: standby.follower,
+            promoted_seq: standby.promoted_seq.get(),
         }
     }
 }
@@ -54,6 +56,8 @@ impl TryFrom<wire::StandbyConfig> for StandbyConfig {
             cut_ms: from.cut_ms,
             last_write_ms: from.last_write_ms,
             lifted_fence_ms: from.lifted_fence_ms,
+            follower: from.follower,
+            promoted_seq: Seq::new(from.promoted_seq),
         })
     }
 }

@@ -297,6 +297,7 @@ pub const FORWARDED_HEADER: &str = "catena-forwarded";
 pub const LISTENER_HEADER: &str = "catena-listener";
 
 /// The header with which an admin's requests reach the rows of a standby, for `catena standby`.
+/// Its value is a number, which the masters compare with the config's (V6).
 pub const FOLLOWER_HEADER: &str = "catena-follower";
 
 /// The `seen` bound that stands for a write without a position, and makes a read linearizable. No log

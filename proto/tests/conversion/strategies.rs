@@ -599,6 +599,8 @@ fn standby(seed: u64) -> StandbyConfig {
         cut_ms: 2 * seed,
         last_write_ms: 3 * seed,
         lifted_fence_ms: 4 * seed,
+        follower: 5 * seed,
+        promoted_seq: Seq::new(6 * seed),
         ..StandbyConfig::default()
     }
 }

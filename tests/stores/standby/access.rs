@@ -1,5 +1,9 @@
 //! The users, quotas and settings of a standby, and the fence of a primary with TLS.
 
+use std::time::Duration;
+
+use catena_client::admin::ClusterMonitor;
+use catena_proto::quota::QuotaChange;
 use catena_testkit::wait_until;
 
 use super::{assert_refused, ok};
@@ -102,4 +106,31 @@ fn users_and_quotas_follow_and_only_an_admin_of_the_primarys_ca_can_fence_it() {
     wait_until("the primary accepts writes", || {
         admin(primary, "put shop/a 4").status == 0
     });
+}
+
+#[test]
+fn a_delayed_request_of_a_replaced_follower_changes_nothing() {
+    let pair = Pair::start("--nodes 1", "--nodes 1");
+    let (primary, standby) = (&pair.primary, &pair.standby);
+    let _follower = pair.follow("follower", &[]);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let monitor = ClusterMonitor::new(standby.ready().endpoints.clone(), Duration::from_secs(5));
+    let set_quota = |prefix: &str| {
+        ok(primary, &format!("quota set {prefix} --bytes 1GiB"));
+        wait_until("the quota follows", || {
+            admin(standby, "quota list")
+                .ended(0)
+                .text()
+                .contains(prefix)
+        });
+        runtime.block_on(monitor.poll()).expect("a view")
+    };
+    let before = set_quota("first/");
+    set_quota("second/");
+    let number = before.config.standby.as_ref().expect("a mode").follower;
+    let masters = before.masters_client().for_follower(number);
+    let removal = QuotaChange::remove_prefix("second/".into());
+    let delayed = runtime.block_on(masters.change_quota(removal.into(), Duration::from_secs(5)));
+    let error = delayed.expect_err("a refusal").to_string();
+    assert!(error.contains("taken the standby over"), "{error}");
 }

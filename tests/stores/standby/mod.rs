@@ -133,7 +133,27 @@ fn a_planned_switch_loses_nothing_and_keeps_versions_ttls_and_collections() {
     assert!(redis.rows("resp/internal/standby/").is_empty());
     redis.run("DEL loaded");
     redis.wait_generations(&["logged"]);
+    // The standby's log has the cuts, and not the changes after a position of the primary.
+    let last_seq = last.expect("a version");
+    let stale = &mut standby.command(&[
+        "watch",
+        "--prefix",
+        "z",
+        "--from-seq",
+        &last_seq.to_string(),
+    ]);
+    let stale = Daemon::start_with_stdout(stale, pair.path("stale"));
+    wait_until("the primary's position is refused", || {
+        stale.log().contains("no longer retained")
+    });
     let version = ok(standby, "put z new")["version"].as_u64();
+    let kept = ok(standby, "get resumed")["version"].clone();
+    let watch = &mut standby.command(&["watch", "resumed", "--from-seq", &kept.to_string()]);
+    watch.args(["--output", "json"]);
+    let watch = Daemon::start_with_stdout(watch, pair.path("unchanged"));
+    wait_until("a key that has the version can be watched", || {
+        watch.log().contains("progress")
+    });
     assert!(version > promoted["version_floor"].as_u64() && version > last);
     assert_eq!(ok(standby, "standby promote")["cut"], promoted["cut"]);
     assert_eq!(pair.follow("late", &[]).wait_exit(), Some(2));

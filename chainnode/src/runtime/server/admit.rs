@@ -218,7 +218,7 @@ impl ServerContext {
             // The follower may do what a restore may.
             let restore = Command::RaiseVersions(Seq::ZERO.into());
             request.each_action(|_| {
-                if !sender.caller.claims_follower() {
+                if !sender.caller.follower().is_some() {
                     return Err(refusal_of_standby());
                 }
                 check_grants(Action::Command(&restore))

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use catena_proto::ids::Seq;
 use catena_proto::standby::{ClusterMode, StandbyConfig};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -43,6 +44,11 @@ impl NodeMode {
     #[inline]
     pub(crate) fn is_standby(&self) -> bool {
         self.is_standby.load(Ordering::Relaxed)
+    }
+
+    /// Returns the position at which the cluster was promoted, or zero.
+    pub(crate) fn promoted_seq(&self) -> Seq {
+        self.facts.lock().0.promoted_seq
     }
 
     /// Returns a flag that is true while the cluster is a standby.

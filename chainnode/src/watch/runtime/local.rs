@@ -48,6 +48,16 @@ impl KvService {
         let registration = call.previous_wanted.then(|| watches.register(&range));
         let first_key = topology.first_key(named).unwrap_or_default();
         let (mut logs, mut log) = (WatchedLogs::new(self, holder), WatchedLog::of(holder));
+        // Up to a promotion, the log has a standby's cuts, and not the changes of its primary.
+        let oldest = topology.mode.promoted_seq();
+        if let at @ Some(_) = subscriber.at.filter(|at| at.seq < oldest) {
+            let end = WatchEnd::Compacted { oldest };
+            match self.skip_gap(party, holder, &range, at, &end).await {
+                Ok(None) => return self.end_refusal(named, holder, at, &end),
+                Ok(after_gap) => subscriber.at = after_gap,
+                Err(refusal) => return refusal,
+            }
+        }
         if let Some(at) = subscriber.at {
             match logs.open(named, at.seq).await {
                 Ok(own) => log = own.filter(|own| at.seq < own.last()).unwrap_or(log),

@@ -122,8 +122,9 @@ pub(super) async fn follow(tenure: &Tenure<'_>) -> Result<Vec<String>, Failure> 
     let Some((blob, primary)) = progress.metadata.zip(tenure.metadata().await?) else {
         return Ok(Vec::new());
     };
+    let masters = tenure.claim_masters().await?;
     let view = cluster::poll(global).await?;
-    let (config, masters) = (cluster::config(&view), view.masters_client());
+    let config = cluster::config(&view);
     let table = match masters.access(global.timeout).await {
         Err(error) if error.security() == Some(SecurityFailure::TlsRequired) => None,
         table => Some(table.map_err(|error| standby.failed(&error))?),
@@ -284,13 +285,10 @@ impl Job<'_> {
             .await
             .map_err(|error| standby.failed(&error))?;
         for change in access_changes(&mut table, wanted, &mut self.warnings) {
-            // The masters do not know that a follower is replaced, and it could undo a revocation.
-            self.tenure.update(|_| ()).await?;
             self.check(self.masters.change_access(&change, timeout).await)?;
         }
         let accounts = restorable_accounts(&table, wanted.accounts.clone(), &mut self.warnings);
         if !accounts.is_empty() {
-            self.tenure.update(|_| ()).await?;
             self.check(
                 change_account(&self.masters, &AccountChange::Restore(accounts), timeout).await,
             )?;

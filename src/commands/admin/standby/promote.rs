@@ -246,6 +246,7 @@ async fn promote(
         let wanted = StandbyConfig {
             mode: ClusterMode::Open,
             cut_ms,
+            promoted_seq: Seq::new(tenure.progress().floor),
             ..mode::of(what, &view)?
         };
         mode::set(what, global, &view, wanted).await.map(drop)

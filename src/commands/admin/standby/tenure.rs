@@ -12,18 +12,18 @@ use catena_backup::standby::{Blob, Phase, Progress};
 use catena_backup::{BackupError, Metadata};
 use catena_client::admin::ClusterView;
 use catena_client::admin::restore::{mirror, raise_versions};
-use catena_client::{Client, Error, Expect, ScanRange, Seq, Swap};
+use catena_client::{Client, Error, Expect, Masters, ScanRange, Seq, Swap};
 use catena_proto::op::Row;
 use catena_proto::restore::MirroredRow;
-use catena_proto::standby::{ClusterMode, PROGRESS_KEY, STANDBY_PREFIX};
+use catena_proto::standby::{ClusterMode, PROGRESS_KEY, STANDBY_PREFIX, StandbyConfig};
 use futures::future::{LocalBoxFuture, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::mode;
-use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::{Global, cluster};
 
 /// The interval at which a follower shows that it is alive.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -68,12 +68,13 @@ fn blob_keys(blob: Blob) -> impl Iterator<Item = Bytes> {
 
 impl<'a> Standby<'a> {
     pub(super) async fn connect(what: &'a str, global: &'a Global) -> Result<Self, Failure> {
-        let connector = global.connector()?.for_follower();
+        let id = random_id(what)?;
+        let connector = global.connector()?.for_follower(id);
         Ok(Self {
             what,
             global,
             client: global.connect_with(connector, global.options()).await?,
-            id: random_id(what)?,
+            id,
         })
     }
 
@@ -231,6 +232,22 @@ impl Tenure<'_> {
             self.delete(blob_keys(blob)).await?;
         }
         Ok(())
+    }
+
+    /// Returns the masters, which from now on refuse all earlier requests of any follower (V6).
+    pub(super) async fn claim_masters(&self) -> Result<Masters, Failure> {
+        let Standby { what, global, .. } = *self.standby;
+        let view = cluster::poll(global).await?;
+        // A successor makes either this step fail, or the next one, which names the polled config.
+        self.update(|_| ()).await?;
+        let (follower, masters) = (random_id(what)?, view.masters_client());
+        let wanted = StandbyConfig {
+            follower,
+            ..mode::of(what, &view)?
+        };
+        let claimed = masters.set_standby(wanted.into(), global.timeout).await;
+        claimed.map_err(|error| self.standby.failed(&error))?;
+        Ok(masters.for_follower(follower))
     }
 
     /// Records the keys that a load has passed, for the next heartbeat to store.
