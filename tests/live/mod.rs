@@ -504,7 +504,14 @@ fn every_copy_that_succeeds_during_drains_splits_merges_and_store_faults_matches
     }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
-    let flags = ["--workload", "copies", "--faults", "kill", "--seed", "2"];
+    let flags = [
+        "--workload",
+        "copies,bank,lock,resp-queue",
+        "--faults",
+        "kill",
+        "--seed",
+        "2",
+    ];
     let flags = [&flags[..], &["--history", &history]].concat();
     let (stderr, summary) = live_with("--seconds 20 --nodes 4", &flags);
     for copy in [
@@ -518,6 +525,11 @@ fn every_copy_that_succeeds_during_drains_splits_merges_and_store_faults_matches
         assert!(has_kept(&summary, &promise), "{summary:#}");
     }
     assert!(has_kept(&summary, "the backup has no gaps"), "{summary:#}");
+    let watched = stderr.rsplit_once("a standby matches the watch in ");
+    assert!(
+        watched.is_some_and(|(_, keys)| !keys.starts_with('0')),
+        "{stderr}"
+    );
     if let Some(why) = stderr.lines().find(|line| line.starts_with("skipping ")) {
         require::skip(
             if why.contains("FUSE") {

@@ -11,9 +11,9 @@ use catena_client::{Cause, Client, Error, ScanRange, ScanRow};
 use catena_proto::rng::Rng;
 use serde::Deserialize;
 
-use super::Copies;
 use super::history::{PREFIX, Row, Span};
 use super::program::NoCopy;
+use super::{Copies, Session};
 
 /// The longest pause between two pages of a scan, which leaves time for a fault.
 const PAGE_PAUSE_MS_MAX: u64 = 300;
@@ -30,6 +30,7 @@ pub(super) enum Method {
 }
 
 impl Method {
+    /// The standby is last, because the end of a run destroys the cluster for it.
     pub(super) const ALL: [Self; 5] = [
         Self::Export,
         Self::Scan,
@@ -71,6 +72,7 @@ impl Copies<'_> {
         &self,
         method: Method,
         to_ms: &mut u64,
+        session: &Session<'_>,
         rng: &mut Rng,
     ) -> Result<Vec<Row>, NoCopy> {
         let (endpoints, to) = (self.endpoints(), to_ms.to_string());
@@ -90,7 +92,8 @@ impl Copies<'_> {
                 let cluster = self.program.start_cluster(dir.path()).await?;
                 let args = [&restore[..], &["--endpoints", &cluster.endpoints]].concat();
                 let filled = if method == Method::Standby {
-                    let promoted = Box::pin(self.follow_and_promote(&cluster.endpoints, rng)).await;
+                    let promoted =
+                        Box::pin(self.follow_and_promote(&cluster.endpoints, session, rng)).await;
                     promoted.map(|cut_ms| *to_ms = cut_ms)
                 } else {
                     self.program.run(&args).await.map(drop)

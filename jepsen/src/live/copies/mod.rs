@@ -7,6 +7,7 @@
 //! | `writer` | performs and records the writes |
 //! | `methods` | the ways to copy them |
 //! | `standby` | the way through a standby |
+//! | `witness` | the changes of all workloads' keys, which a standby must match (pure) |
 //! | `program` | runs the program under test |
 //! | `faults` | drains, splits, merges, refused connections and faults of the backup store |
 //! | `results` | the checks of the summary (pure) |
@@ -23,9 +24,11 @@ mod methods;
 mod program;
 mod results;
 mod standby;
+mod witness;
 mod writer;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use catena_client::Client;
@@ -39,6 +42,7 @@ use self::history::{History, LANES, Span};
 use self::methods::Method;
 use self::program::{NoCopy, Program};
 use self::results::{Disturbances, Results};
+use self::witness::Witness;
 use super::disks::FaultyDisk;
 use super::nemesis::{FaultContext, Kind, Phase};
 use super::run::{self, Plan, Progress, RunError};
@@ -69,6 +73,7 @@ pub struct Copies<'a> {
     /// The file system of the store, if this machine can mount one.
     disk: Option<FaultyDisk>,
     history: Mutex<History>,
+    witness: Mutex<Witness>,
     disturbances: Mutex<Disturbances>,
     results: Mutex<Results>,
 }
@@ -78,6 +83,8 @@ struct Session<'a> {
     plan: &'a Plan,
     /// Becomes true when the user stops the run.
     is_stopped: watch::Sender<bool>,
+    /// True during the last copies, after the faults.
+    is_ending: AtomicBool,
     report: &'a (dyn Fn(Progress) + Sync),
     began: Instant,
     began_ms: u64,
@@ -129,6 +136,7 @@ impl<'a> Copies<'a> {
             store: store.display().to_string(),
             dir,
             history: Mutex::default(),
+            witness: Mutex::default(),
             disturbances: Mutex::default(),
             results: Mutex::default(),
         })
@@ -154,6 +162,7 @@ impl<'a> Copies<'a> {
         let session = Session {
             plan,
             is_stopped: watch::Sender::new(false),
+            is_ending: AtomicBool::new(false),
             report,
             began: Instant::now(),
             began_ms: now_ms(),
@@ -217,7 +226,8 @@ impl<'a> Copies<'a> {
             let lost = self.write_lane(&client, lane).await;
             self.results.lock().findings.add(lost);
         }));
-        tokio::join!(lanes, Box::pin(bank::transfer_forever(&client)));
+        let witness = Box::pin(self.witness_forever(&client));
+        tokio::join!(lanes, Box::pin(bank::transfer_forever(&client)), witness);
         std::future::pending().await
     }
 
@@ -248,7 +258,7 @@ impl<'a> Copies<'a> {
         rng: &mut Rng,
     ) -> Result<(), String> {
         let began_ms = now_ms();
-        let copy = self.copy(method, &mut to_ms, rng).await;
+        let copy = self.copy(method, &mut to_ms, session, rng).await;
         let span = if method.is_restore() {
             Span::new(to_ms, to_ms)
         } else {
@@ -332,6 +342,7 @@ impl<'a> Copies<'a> {
         let faults = self.disturbances.lock().clone();
         self.results.lock().judge_gaps(&spans, u64::MAX, &faults);
         let mut rng = session.rng(200);
+        session.is_ending.store(true, Ordering::Relaxed);
         for method in Method::ALL {
             if let Err(why) = Box::pin(self.attempt(method, healed_ms, session, &mut rng)).await {
                 let mut results = self.results.lock();
