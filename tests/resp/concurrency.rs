@@ -276,6 +276,27 @@ fn cursors_and_scripts_work_on_every_node() {
         }
     }
     assert_eq!(found, expected);
+
+    // One commit stores the cursors of many pages, and each of them is valid on every node.
+    let (mut cursors, mut found) = (vec!["0".to_owned()], Vec::new());
+    while found.len() < 88 {
+        let line = format!("SCAN {} COUNT 2", cursors[cursors.len() - 1]);
+        let page = nodes[0].run(&line);
+        cursors.push(page.items()[0].text());
+        found.extend_from_slice(page.items()[1].items());
+    }
+    assert_eq!(found, expected[..88]);
+    let (runtime, client) = cluster.patient_client();
+    let commit_of = |cursor| {
+        let row = runtime.block_on(client.get(format!("resp/internal/cursors/{cursor}")));
+        row.expect("a read").expect("a row").version
+    };
+    assert_eq!(
+        BTreeSet::from_iter(cursors[1..].iter().map(commit_of)).len(),
+        3
+    );
+    let page = nodes[1].run(&format!("SCAN {} COUNT 2", cursors[20]));
+    assert_eq!(page.items()[1].items(), &expected[40..42]);
     nodes[0]
         .run("SCAN 12345")
         .expect_error("ERR invalid cursor");

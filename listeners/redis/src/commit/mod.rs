@@ -7,6 +7,7 @@
 //! ```
 
 mod attempt;
+mod cursors;
 mod deadlines;
 mod elements;
 mod failure;
@@ -42,6 +43,7 @@ use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use self::attempt::{LongCommits, Start};
+use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
 pub(crate) use self::elements::scan_page;
 use self::failure::Failure;
@@ -51,7 +53,6 @@ use self::lanes::Lanes;
 use self::ordered::Window;
 use self::outage::Outage;
 pub(crate) use self::outage::is_blocked;
-use self::ranges::LocalCursors;
 use self::scripts::Scripts;
 pub(crate) use self::scripts::StoreScriptError;
 use self::workers::{Allowance, Workers};

@@ -1,22 +1,13 @@
 //! The commands that scan a database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
-//!
-//! A cursor of `SCAN` must be a small number that any node accepts, so it names a row that holds
-//! the last key. While a full disk refuses that row, the node keeps it in memory.
-
-use std::collections::VecDeque;
-use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Cause, Error, ScanRange, ScanRow, Walk};
+use catena_client::{Error, ScanRange, ScanRow, Walk};
 use catena_proto::range::{KeyRange, key_after};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
-use ring::rand::SystemRandom;
 
 use super::Executor;
 use super::failure::Failure;
-use crate::INTERNAL_PREFIX;
 use crate::collection::kind_of;
 use crate::commands::{Lister, Outcome};
 use crate::eval::{Found, Listing, Query};
@@ -26,6 +17,9 @@ use crate::reply::Reply;
 
 /// Keys that a `SCAN` with a pattern examines at least, unless it has found `COUNT` of them.
 const EXAMINED_MIN: usize = 1000;
+/// The pages, and their keys, for which one commit stores cursors in advance.
+const PAGES_AHEAD_MAX: usize = 31;
+const KEYS_AHEAD_MAX: usize = 500;
 /// Pages without a key after which a `SCAN` replies. Deleted collections cause them until they are
 /// swept.
 const EMPTY_PAGES_MAX: usize = 1000;
@@ -57,7 +51,13 @@ impl Executor {
             let mut cursor = 0;
             if let Some(last) = last {
                 covered.end = Some(key_after(&last));
-                cursor = self.write_cursor(last).await?;
+                cursor = match self.store.0.cursors.stored_for(&last) {
+                    Some(cursor) => cursor,
+                    None => {
+                        self.write_cursors(self.page_ends(query, last).await)
+                            .await?
+                    }
+                };
             }
             Ok(Listing::Keys(Found {
                 rows,
@@ -66,6 +66,30 @@ impl Executor {
             }))
         };
         listing.boxed()
+    }
+
+    /// Returns `last`, and the rows at which the next pages of a running scan will probably end. Their
+    /// cursors share one commit, which takes much longer than a small page.
+    async fn page_ends(&self, query: &Query, last: Bytes) -> Vec<Bytes> {
+        let pages = (KEYS_AHEAD_MAX / query.found_max).min(PAGES_AHEAD_MAX);
+        let mut ahead = Vec::new();
+        if query.cursor != 0 && pages > 1 {
+            let (start, found_max) = (key_after(&last), pages * query.found_max);
+            let (query, rest) = (
+                Query {
+                    found_max,
+                    ..query.clone()
+                },
+                KeyRange { start, end: None },
+            );
+            // The page that needs these rows reports a failure.
+            (ahead, _) = self.find_keys(&query, &rest).await.unwrap_or_default();
+        }
+        let ends = ahead
+            .into_iter()
+            .skip(query.found_max - 1)
+            .step_by(query.found_max);
+        [last].into_iter().chain(ends).collect()
     }
 
     /// Counts the keys. As in Redis, that includes expired keys which have not been removed yet.
@@ -213,95 +237,4 @@ impl Executor {
 fn may_have_expired(row: &ScanRow) -> bool {
     row.ttl
         .is_some_and(|ttl| ttl.as_millis() as i64 <= TTL_ERROR_MS_MAX)
-}
-
-/// Time for which a cursor stays valid.
-const CURSOR_TTL: Duration = Duration::from_secs(3600);
-/// JavaScript clients keep a cursor in a double.
-const CURSOR_BITS: u32 = 53;
-/// Maximum number of one user's cursors in memory. A scan needs only its newest one.
-const LOCAL_CURSORS_MAX: usize = 256;
-
-/// The newest cursors that could not be stored, and their last keys.
-#[derive(Debug, Default)]
-pub(super) struct LocalCursors(Mutex<VecDeque<(u64, Bytes)>>);
-
-impl LocalCursors {
-    fn insert(&self, cursor: u64, last: &[u8]) {
-        let mut cursors = self.0.lock();
-        cursors.truncate(LOCAL_CURSORS_MAX - 1);
-        // A copy, because the key may keep a whole page alive.
-        cursors.push_front((cursor, Bytes::copy_from_slice(last)));
-    }
-
-    fn get(&self, cursor: u64) -> Option<Bytes> {
-        let cursors = self.0.lock();
-        let (_, last) = cursors.iter().find(|(known, _)| *known == cursor)?;
-        Some(last.clone())
-    }
-}
-
-fn row(cursor: u64) -> String {
-    format!("{INTERNAL_PREFIX}cursors/{cursor}")
-}
-
-impl Executor {
-    /// Returns the row after which a scan continues, or `None` if the cursor is unknown.
-    async fn read_cursor(&self, cursor: u64, database: Database) -> Result<Option<Bytes>, Reply> {
-        let read = async {
-            if let Some(last) = self.store.0.cursors.get(cursor) {
-                return Ok(Some(last));
-            }
-            let client = self.resources.internal.client().await?;
-            Ok(client.get(row(cursor)).await?.map(|last| last.value))
-        };
-        let last = read.await.map_err(|error| self.fail_cursor(error))?;
-        // A position in another database would silently skip or repeat all keys of this one.
-        Ok(last.filter(|last| last.starts_with(database.prefix())))
-    }
-
-    async fn write_cursor(&self, last: Bytes) -> Result<u64, Reply> {
-        let written = async {
-            let random = ring::rand::generate(&SystemRandom::new());
-            let random =
-                random.map_err(|_| Error::Failed(Cause::Internal("no random numbers".into())))?;
-            // Nodes issue cursors without coordination, so they are random. Zero would end the
-            // scan.
-            let cursor = (u64::from_le_bytes(random.expose()) >> (64 - CURSOR_BITS)).max(1);
-            let client = self.resources.internal.client().await?;
-            match client
-                .put_with_ttl(row(cursor), last.clone(), CURSOR_TTL)
-                .await
-            {
-                // `SCAN` must work on a full disk, since it is how a user finds the keys to delete.
-                Err(Error::Failed(Cause::ReadOnly(_))) => {
-                    self.store.0.cursors.insert(cursor, &last)
-                }
-                written => drop(written?),
-            }
-            Ok(cursor)
-        };
-        written.await.map_err(|error| self.fail_cursor(error))
-    }
-
-    fn fail_cursor(&self, error: Error) -> Reply {
-        Failure::from(error)
-            .of_read()
-            .reply(&self.resources.counters)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_newest_cursors_stay_in_memory() {
-        let cursors = LocalCursors::default();
-        (0..=LOCAL_CURSORS_MAX as u64).for_each(|cursor| cursors.insert(cursor, b"last"));
-        assert_eq!(
-            [0, 1].map(|cursor| cursors.get(cursor)),
-            [None, Some("last".into())]
-        );
-    }
 }

@@ -17,7 +17,7 @@ use crate::commands::{Lister, Outcome, glob, syntax_error, word};
 use crate::keyspace::Database;
 use crate::reply::Reply;
 
-/// The default `COUNT`. It is above Redis's 10, because each cursor costs a commit.
+/// The default `COUNT`. It is above Redis's 10, because cursors cost commits.
 const COUNT_DEFAULT: usize = 100;
 /// The largest `COUNT` that is honored: one page of a scan.
 const COUNT_MAX: usize = 10_000;
