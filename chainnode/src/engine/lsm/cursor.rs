@@ -1,7 +1,6 @@
 //! Cursors over a table, a run and several runs. Each lends its current entry until its next step,
 //! so an entry that is skipped or copied into another table is neither allocated nor decompressed.
 
-use std::cmp::Ordering;
 use std::io;
 
 use catena_table::{
@@ -55,15 +54,12 @@ impl TableCursor<'_> {
 struct RunCursor<'a> {
     ahead: std::slice::Iter<'a, Fragment>,
     current: Option<(&'a SsTable, TableCursor<'a>)>,
-    /// True if the current entry has been returned or hidden, and before the first step.
-    is_consumed: bool,
     /// True if only the byte sample is read from the current table.
     reads_sample: bool,
 }
 
 impl RunCursor<'_> {
     fn advance(&mut self, keys: &KeySpan, reverse: bool, job: Option<JobNo>) -> Result<(), Error> {
-        self.is_consumed = false;
         loop {
             if let Some((table, cursor)) = &mut self.current {
                 match cursor.advance() {
@@ -113,6 +109,10 @@ pub(super) struct Merge<'a> {
     reverse: bool,
     /// The compaction that reads, if any.
     pub(super) job: Option<JobNo>,
+    /// The inputs that wait at an entry, the next one last. Their keys differ.
+    waiting: Vec<usize>,
+    /// The inputs whose entry has been returned or hidden, or that have not begun.
+    consumed: Vec<usize>,
     /// Index of the input with the current entry.
     current: Option<usize>,
     /// Index of the input that was read last. After an error, this is the input that failed.
@@ -125,7 +125,6 @@ impl<'a> Merge<'a> {
         let input = |run: &'a SortedRun| RunCursor {
             ahead: run.within(keys).iter(),
             current: None,
-            is_consumed: true,
             reads_sample: false,
         };
         Self {
@@ -133,6 +132,8 @@ impl<'a> Merge<'a> {
             keys,
             reverse,
             job: None,
+            waiting: Vec::with_capacity(runs.len()),
+            consumed: (0..runs.len()).collect(),
             current: None,
             last_input: 0,
         }
@@ -146,31 +147,33 @@ impl<'a> Merge<'a> {
 
     /// Moves to the next entry, and returns it.
     pub(super) fn advance(&mut self) -> Result<Option<&TableCursor<'_>>, Error> {
-        if let Some(current) = self.current.take() {
-            self.inputs[current].is_consumed = true;
-        }
-        for position in (0..self.inputs.len()).rev() {
+        self.consumed.extend(self.current.take());
+        while let Some(&position) = self.consumed.last() {
             self.last_input = position;
-            loop {
-                if self.inputs[position].is_consumed {
-                    self.inputs[position].advance(self.keys, self.reverse, self.job)?;
+            self.inputs[position].advance(self.keys, self.reverse, self.job)?;
+            self.consumed.pop();
+            match self.place_of(position) {
+                None => {}
+                Some(Err(place)) => self.waiting.insert(place, position),
+                // The newer run hides the other's entry.
+                Some(Ok(place)) => {
+                    let other = self.waiting[place];
+                    self.waiting[place] = position.max(other);
+                    self.consumed.push(position.min(other));
                 }
-                let order = match (self.inputs[position].entry(), self.entry()) {
-                    (None, _) => Ordering::Greater,
-                    (Some(_), None) => Ordering::Less,
-                    (Some(own), Some(first)) if self.reverse => first.key().cmp(own.key()),
-                    (Some(own), Some(first)) => own.key().cmp(first.key()),
-                };
-                if order.is_lt() {
-                    self.current = Some(position);
-                }
-                if order.is_ne() {
-                    break;
-                }
-                // A newer run hides the entry.
-                self.inputs[position].is_consumed = true;
             }
         }
+        self.current = self.waiting.pop();
         Ok(self.entry())
+    }
+
+    /// Searches `waiting` for the key of an input. Returns `None` if that has ended.
+    fn place_of(&self, position: usize) -> Option<Result<usize, usize>> {
+        let key_of = |position: usize| self.inputs[position].entry().map(TableCursor::key);
+        let key = Some(key_of(position)?);
+        Some(self.waiting.binary_search_by(|other| {
+            let order = key.cmp(&key_of(*other));
+            if self.reverse { order.reverse() } else { order }
+        }))
     }
 }
