@@ -257,3 +257,36 @@ async fn ttls_run_down_with_the_primarys_log_time_and_not_during_its_outages() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_shard_that_was_idle_for_long_shortens_no_ttl_that_another_has_set_meanwhile() {
+    let rig = Rig::new(1);
+    rig.world.lock().has_true_log_time = true;
+    rig.split(SHARD, "k06");
+    rig.world.lock().publish();
+    let node = rig.start(1);
+    settle(&node).await;
+    let write = async |shard| {
+        rig.world.lock().write_to(shard);
+        while node.ship_logs().await {}
+    };
+    write(OTHER).await;
+    let mut standby = Standby::load(&rig).await;
+    rig.wait(5_000);
+    let has_ttl = |row: &RestoredRow| row.key < "k06" && row.ttl.is_some();
+    while !standby.rows.values().any(has_ttl) {
+        write(SHARD).await;
+        standby.follow(&rig).await;
+    }
+    write(OTHER).await;
+    standby.follow(&rig).await;
+    let elapsed = Duration::from_millis(standby.bookmark.elapsed_ms);
+    let wanted = rig.world.lock().rows_at(u64::MAX);
+    for (row, wanted) in standby.promote().iter().zip(&wanted) {
+        // The primary's TTL is that at its shard's last record.
+        let left = row
+            .ttl
+            .map(|ttl| ttl.saturating_sub(elapsed) + Duration::from_millis(50));
+        assert!(left >= wanted.ttl, "{left:?} for {wanted:?}");
+    }
+}

@@ -66,6 +66,9 @@ pub(super) struct Cursor {
     /// if that time may be from before the load.
     #[prost(int64, optional, tag = "7")]
     pub(super) elapsed_ms: Option<i64>,
+    /// The Unix time of that log time.
+    #[prost(uint64, tag = "8")]
+    pub(super) dated_ms: u64,
 }
 
 impl Cursor {
@@ -124,6 +127,10 @@ impl Bookmark {
         let mut cursors = BTreeMap::<u64, Cursor>::new();
         for shard in &plan.shards {
             let (recovered, open) = (shard.copy.id.recovered, shard.open.iter());
+            let log_time = shard.log_time.get();
+            let age_ms = shard
+                .log_time_max
+                .map(|max| max.get().saturating_sub(log_time));
             let mut cursor = Cursor {
                 recovered: recovered.get(),
                 position: shard.position.get(),
@@ -132,10 +139,9 @@ impl Bookmark {
                 open: open
                     .map(|(seq, record)| (seq.get(), record.encode().into()))
                     .collect(),
-                log_time: shard.log_time.get(),
-                elapsed_ms: shard.log_time_max.and_then(|at_load| {
-                    0_i64.checked_sub_unsigned(at_load.get().saturating_sub(shard.log_time.get()))
-                }),
+                log_time,
+                elapsed_ms: age_ms.and_then(|age_ms| 0_i64.checked_sub_unsigned(age_ms)),
+                dated_ms: to_ms.saturating_sub(age_ms.unwrap_or(0)),
             };
             cursor.drop_foreign_records();
             // Halves that end at their split record are restored as one.

@@ -129,11 +129,11 @@ impl Replay<'_> {
                         // It changes nothing, and may stand for a long idle time.
                         let to_ms = is_later.then_some(self.target_ms);
                         let log_time = log_time_before(record.header.at, record_ms, to_ms);
-                        state.pass(shard, record.seq, log_time);
+                        state.pass(shard, record.seq, log_time, record_ms.min(self.target_ms));
                     } else if is_later {
                         let undated = segment.pending_until_ms;
                         return Ok(Stop::Done(stamped_ms.map_or(undated, |_| u64::MAX)));
-                    } else if !self.apply(state, shard, group, &record, born)? {
+                    } else if !self.apply(state, shard, group, (&record, record_ms), born)? {
                         return Ok(Stop::Waits(record_ms));
                     }
                 }
@@ -148,7 +148,7 @@ impl Replay<'_> {
         state: &mut State,
         shard: u64,
         group: &Group,
-        record: &RecordView<'_>,
+        (record, record_ms): (&RecordView<'_>, u64),
         born: &mut Vec<u64>,
     ) -> Result<bool, BackupError> {
         let invalid = |why| BackupError::NotCovered(format!("the log of shard {shard}: {why}"));
@@ -162,7 +162,7 @@ impl Replay<'_> {
         {
             return Ok(false);
         }
-        state.pass(shard, record.seq, record.header.at);
+        state.pass(shard, record.seq, record.header.at, record_ms);
         let Some(cursor) = state.cursors.get_mut(&shard) else {
             return Ok(true);
         };
@@ -229,21 +229,31 @@ impl Replay<'_> {
         for (shard, log) in &self.logs {
             if let Some(cursor) = state.cursors.get(&shard.get()) {
                 let (recovered, position) = (cursor.recovered(), cursor.position());
-                let idle = log
-                    .catalog
-                    .idle_log_time(recovered, position, Some(self.target_ms));
-                state.pass(shard.get(), position, idle);
+                for idle in log.catalog.idle_spans(recovered, position) {
+                    let at_ms = idle.wall_ms.min(self.target_ms);
+                    let log_time =
+                        log_time_before(LogTime::new(idle.log_time), idle.wall_ms, Some(at_ms));
+                    state.pass(shard.get(), position, log_time, at_ms);
+                }
             }
         }
-        let mut elapsed_ms = state.elapsed_ms;
+        let (mut elapsed_ms, mut newest_ms) = (state.elapsed_ms, 0);
         for (shard, passed_ms) in &state.passed_ms {
-            let cursor = state.cursors.get_mut(shard);
-            if let Some(own_ms) = cursor.and_then(|cursor| cursor.elapsed_ms.as_mut()) {
+            if let Some(cursor) = state.cursors.get_mut(shard)
+                && let Some(own_ms) = &mut cursor.elapsed_ms
+            {
                 *own_ms = state
                     .elapsed_ms
                     .max(own_ms.saturating_add_unsigned(*passed_ms));
-                elapsed_ms = elapsed_ms.max(*own_ms);
+                (elapsed_ms, newest_ms) = (elapsed_ms.max(*own_ms), newest_ms.max(cursor.dated_ms));
             }
+        }
+        // The TTLs of this step start from the result. An idle shard must not add later any time that
+        // had passed before them.
+        for cursor in state.cursors.values_mut() {
+            let idle_ms = newest_ms.saturating_sub(cursor.dated_ms);
+            let own_ms_max = elapsed_ms.saturating_sub_unsigned(idle_ms);
+            cursor.elapsed_ms = cursor.elapsed_ms.map(|own_ms| own_ms.min(own_ms_max));
         }
         elapsed_ms.cast_unsigned()
     }
@@ -254,8 +264,9 @@ impl State {
         self.cursors.get(&shard).map(Cursor::position)
     }
 
-    /// Moves a shard to `position`, at which its log time had reached `log_time`.
-    fn pass(&mut self, shard: u64, position: Seq, log_time: LogTime) {
+    /// Moves a shard to `position`, at which its log time had reached `log_time` by the Unix time
+    /// `at_ms`.
+    fn pass(&mut self, shard: u64, position: Seq, log_time: LogTime, at_ms: u64) {
         let Some(cursor) = self.cursors.get_mut(&shard) else {
             return;
         };
@@ -264,8 +275,10 @@ impl State {
             return;
         }
         let passed_ms = log_time.get() - std::mem::replace(&mut cursor.log_time, log_time.get());
+        cursor.dated_ms = at_ms;
+        let sum_ms = self.passed_ms.entry(shard).or_default();
         if cursor.elapsed_ms.is_some() {
-            *self.passed_ms.entry(shard).or_default() += passed_ms;
+            *sum_ms += passed_ms;
         } else {
             // Any part of the time may have passed before the load.
             cursor.elapsed_ms = Some(self.elapsed_ms);
