@@ -62,6 +62,12 @@ pub(super) fn choose_target(
     // An earlier recovery may have had a higher target, which no remaining disk shows.
     let chains = view.config.chains.iter().filter(|it| it.shard_id == shard);
     let known = known.chain(chains.map(|it| it.version_target));
+    let known = known.chain(
+        view.config
+            .standby
+            .iter()
+            .map(|standby| standby.promoted_seq),
+    );
     let highest = view.status().chains.iter().filter_map(last_seq).max();
     let seen = highest_seen(known.max().unwrap_or(0), above, highest);
     let target = VersionFloor::above(Seq::new(seen), wall_ms());

@@ -152,8 +152,14 @@ async fn begin(args: &Args, standby: &Standby<'_>) -> Result<Option<Source>, Fai
         }
         None => args.source.choose(what, &store, &clusters).await?.0,
     };
-    if !standby.has_begun(&view).await? {
-        become_standby(standby, &view, primary).await?;
+    if !standby.has_begun(&view).await?
+        && let Err(failure) = become_standby(standby, &view, primary).await
+    {
+        // A second follower may have been faster, and changed the config again.
+        let view = cluster::poll(global).await?;
+        if mode::of(what, &view)?.primary != Some(primary) || !standby.has_begun(&view).await? {
+            return Err(failure);
+        }
     }
     let args = args.source.clone();
     Ok(Some(Source {
@@ -170,7 +176,7 @@ async fn become_standby(
 ) -> Result<(), Failure> {
     let (what, global, held) = (standby.what, standby.global, mode::of(standby.what, view)?);
     let check = async || match check_empty(what, &standby.client).await {
-        // A second follower has been faster.
+        // The rows are those of a second follower.
         Err(failure) if failure.code == NOT_EMPTY && standby.progress().await?.is_some() => Ok(()),
         Err(failure) if failure.code == NOT_EMPTY => {
             let help = "pass the --endpoints of a new cluster: a standby starts empty".into();
