@@ -293,7 +293,7 @@ fn cursors_and_scripts_work_on_every_node() {
     };
     assert_eq!(
         BTreeSet::from_iter(cursors[1..].iter().map(commit_of)).len(),
-        3
+        4
     );
     let page = nodes[1].run(&format!("SCAN {} COUNT 2", cursors[20]));
     assert_eq!(page.items()[1].items(), &expected[40..42]);

@@ -25,7 +25,7 @@ const REUSE_TIME: Duration = Duration::from_secs(10);
 /// JavaScript clients keep a cursor in a double, which has one bit more.
 const CURSOR_BITS: u32 = 52;
 /// Maximum number of one user's cursors in memory. A scan needs only its newest ones.
-const LOCAL_CURSORS_MAX: usize = 256;
+const LOCAL_CURSORS_MAX: usize = 1024;
 
 #[derive(Debug)]
 struct Cursor {
@@ -58,7 +58,7 @@ impl LocalCursors {
         });
     }
 
-    fn get(&self, number: u64) -> Option<Bytes> {
+    pub(super) fn get(&self, number: u64) -> Option<Bytes> {
         let cursors = self.0.lock();
         let cursor = cursors.iter().find(|cursor| cursor.number == number)?;
         cursor.is_current().then(|| cursor.last.clone())

@@ -18,7 +18,7 @@ use crate::reply::Reply;
 /// Keys that a `SCAN` with a pattern examines at least, unless it has found `COUNT` of them.
 const EXAMINED_MIN: usize = 1000;
 /// The pages, and their keys, for which one commit stores cursors in advance.
-const PAGES_AHEAD_MAX: usize = 31;
+const PAGES_AHEAD_MAX: usize = 15;
 const KEYS_AHEAD_MAX: usize = 500;
 /// Pages without a key after which a `SCAN` replies. Deleted collections cause them until they are
 /// swept.
@@ -54,7 +54,7 @@ impl Executor {
                 cursor = match self.store.0.cursors.stored_for(&last) {
                     Some(cursor) => cursor,
                     None => {
-                        self.write_cursors(self.page_ends(query, last).await)
+                        self.write_cursors(self.page_ends(query, rows.len(), last).await)
                             .await?
                     }
                 };
@@ -70,10 +70,12 @@ impl Executor {
 
     /// Returns `last`, and the rows at which the next pages of a running scan will probably end. Their
     /// cursors share one commit, which takes much longer than a small page.
-    async fn page_ends(&self, query: &Query, last: Bytes) -> Vec<Bytes> {
+    async fn page_ends(&self, query: &Query, found: usize, last: Bytes) -> Vec<Bytes> {
         let pages = (KEYS_AHEAD_MAX / query.found_max).min(PAGES_AHEAD_MAX);
         let mut ahead = Vec::new();
-        if query.cursor != 0 && pages > 1 {
+        // Only the ends of full pages can be foreseen, and only this node's memory finds them again.
+        let stays_here = self.store.0.cursors.get(query.cursor).is_some();
+        if pages > 1 && found == query.found_max && stays_here {
             let (start, found_max) = (key_after(&last), pages * query.found_max);
             let (query, rest) = (
                 Query {
