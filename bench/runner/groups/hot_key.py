@@ -4,19 +4,24 @@ The connections use the head's listener, or are spread over three nodes. Three c
 them in either case, because one alone would be a tenth faster. Redis has two replicas and
 `appendfsync always`, and gets the same clients. `script` reads the key and writes it.
 
+redis-benchmark cannot wait for replicas. With --valkey, the load program also compares one
+node with a Valkey whose clients wait for all three disks with WAITAOF, or for memory with WAIT.
+
 examples:
   bench/run hot-key target/release/catena
-  bench/run hot-key target/release/catena --commands script --output json
+  bench/run hot-key target/release/catena --commands script --valkey valkey-server --output json
 """
 
 import itertools
 from argparse import Namespace
+from functools import partial
 
-from runner.arguments import Parser
-from runner.cluster import dev
+from runner.arguments import Parser, executable
+from runner.cluster import Cluster, dev
+from runner.load import LoadProgram, Steps, add_load_flags, interleave
 from runner.process import TIMEOUT_S, Scope, host_and_port, sleep
-from runner.report import Rows, alternating, median, note, ratios
-from runner.systems import start_replicated_redis
+from runner.report import Rows, alternating, comparison, median, note, ratios
+from runner.systems import catena, start_redis, start_replicated_redis
 
 SCRIPT = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 1)"
 
@@ -24,19 +29,35 @@ SCRIPT = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 
 def add_flags(parser: Parser) -> None:
     parser.names("--commands", ["incr", "script"])
     parser.number("--connections", 64, "connections to all nodes together")
-    parser.number("--rounds", 3, "rounds of each load")
-    parser.number("--seconds", 3, "length of a run")
+    parser.add_argument("--valkey", type=executable, metavar="PATH", help="its server")
+    add_load_flags(parser, rounds=3, seconds=3)
 
 
 def call(scope: Scope, port: int, *words: str) -> str:
     return scope.spawn("redis-cli", "-h", "127.0.0.1", "-p", port, *words).output(TIMEOUT_S).strip()
 
 
+def words_of(scope: Scope, port: int, command: str) -> list[str]:
+    if command == "script":
+        return ["evalsha", call(scope, port, "script", "load", SCRIPT), "1", "hot"]
+    return ["incr", "hot"]
+
+
+def against_waiting(args: Namespace, cluster: Cluster) -> Rows:
+    ours, valkey = catena(cluster, "resp"), start_redis(cluster, args.valkey, "Valkey")
+    sides = [("Catena", ours, None), ("Valkey", valkey, True), ("Valkey with WAIT", valkey, None)]
+    with LoadProgram(args) as program:
+        steps: Steps = {}
+        for command, (name, system, wait_aof) in itertools.product(args.commands, sides):
+            words = words_of(cluster, host_and_port(system.endpoints[0])[1], command)
+            load = {"commands": " ".join(words), "clients": args.connections, "wait_aof": wait_aof}
+            steps[command, name] = partial(program.run, system, load, "commands")
+        yield from comparison(interleave(steps, args.rounds))
+
+
 def rate(args: Namespace, scope: Scope, ports: list[int], command: str) -> float:
     """Counts by the key itself, because the nodes' clients would finish at different times."""
-    words = ["incr", "hot"]
-    if command == "script":
-        words = ["evalsha", call(scope, ports[0], "script", "load", SCRIPT), "1", "hot"]
+    words = words_of(scope, ports[0], command)
 
     def sample() -> tuple[int, float]:
         seconds, microseconds = call(scope, ports[0], "time").split()
@@ -71,3 +92,5 @@ def run(args: Namespace) -> Rows:
                 note(f"{command} through {nodes} nodes, {system}: {rates[system][-1]:.0f} ops/s")
             medians = {f"{system}_ops_per_s": median(it) for system, it in rates.items()}
             yield {"command": command, "nodes": nodes, **medians, "ratio": ratios(*rates.values())}
+        if args.valkey:
+            yield from against_waiting(args, cluster)
