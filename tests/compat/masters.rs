@@ -58,6 +58,7 @@ const DIRECTORIES: [&str; 15] = [
 const ADDED_LATER: &[&str] = &[
     "Change::CreateGrowing",
     "Change::CreateGrouped",
+    "Change::OfFollower",
     "Change::SetReplicas",
     "Change::SetStandby",
     "Change::AdoptStandby",
