@@ -218,6 +218,26 @@ async fn a_gap_may_close_and_a_recovery_needs_a_full_copy() {
 }
 
 #[tokio::test]
+async fn a_pause_beyond_the_retention_needs_a_full_copy() {
+    let rig = Rig::new(1);
+    let node = rig.start(1);
+    settle(&node).await;
+    let mut standby = Standby::load(&rig).await;
+    let loaded = standby.bookmark.clone();
+    rig.write(6);
+    settle(&node).await;
+    let needed = rig.objects_in("/log/");
+    for _ in 0..6 {
+        rig.write(2);
+        rig.interval(&[&node]).await;
+    }
+    assert!(!needed.iter().any(|path| path.exists()));
+    assert!(standby.follow(&rig).await.is_some());
+    assert!(standby.bookmark.is_at(&loaded));
+    assert_eq!(Standby::load(&rig).await.follow(&rig).await, None);
+}
+
+#[tokio::test]
 async fn ttls_run_down_with_the_primarys_log_time_and_not_during_its_outages() {
     // Each step has the passed wall time, the passed log time, and the writes after that.
     for (is_logged, steps) in [
